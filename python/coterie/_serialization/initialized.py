@@ -138,12 +138,12 @@ def _copy_to_imported_module(namespace: Namespace, names: set[str]) -> Namespace
     This makes the globals visible to functions that are sent by name. Return the globals dict of those functions, or
     `namespace` if there are no such functions.
     """
-    module = sys.modules.get(home := module_name(namespace))
+    module = sys.modules.get(defining_module := module_name(namespace))
     if module is None or vars(module) is namespace:
         return namespace
     # In a spawned worker, the `__globals__` of the script's functions is not the same dict as `vars(module)`.
     functions = [value for value in vars(module).values() if type(value) is FunctionType]
-    targets = [each.__globals__ for each in functions if module_name(each.__globals__) == home]
+    targets = [each.__globals__ for each in functions if module_name(each.__globals__) == defining_module]
     for target in (vars(module), *targets):
         target.update({name: namespace[name] for name in names})
     return targets[0] if targets else namespace

@@ -56,9 +56,9 @@ class Constants:
         is_value = kind.__eq__ is not object.__eq__
         if is_value and not (len(thing) <= _VALUE_LENGTH_MAX if kind in _CONTAINERS else is_user_code(kind)):
             return None
-        home = self._find_home(thing)
+        global_path = self._find_global(thing)
         # The description of a cycle depends on where it begins.
-        describer = Describer(Scope(), self._main) if home else self._describer
+        describer = Describer(Scope(), self._main) if global_path else self._describer
         describer.room = 0 if is_value else math.inf
         wanted = describer.describe(thing)
         if not wanted.is_complete():
@@ -66,9 +66,9 @@ class Constants:
         paths = [
             (each, self._paths[each.address][1]) for each in wanted.walk() if each.address in self._paths
         ]
-        return _find_own, (wanted, home, paths)
+        return _find_own, (wanted, global_path, paths)
 
-    def _find_home(self, thing: object) -> Path:
+    def _find_global(self, thing: object) -> Path:
         """Return a global that has held an object since the import, if there is one."""
         if id(thing) in self._names:
             return "__main__", self._names[id(thing)]
@@ -122,13 +122,13 @@ class _ShallowMerge(Merge):
         return super().add(wanted, MISSING if is_changed else own, earlier, path)
 
 
-def _find_own(wanted: Description, home: Path, paths: list[tuple[Description, Path]]) -> object:
+def _find_own(wanted: Description, global_path: Path, paths: list[tuple[Description, Path]]) -> object:
     """Return this worker's object, with the changes that the script has made to it; a copy if there is none."""
     object_pairs = ObjectPairs(Describer(Scope()))
     for description, path in paths:
         object_pairs.pair_unchanged(description, follow_path(path))
     merge = _ShallowMerge(object_pairs)
-    own = merge.add(wanted, follow_path(home))
+    own = merge.add(wanted, follow_path(global_path))
     if merge.obstacles:
         raise pickle.UnpicklingError(
             f"a worker cannot load an object of {wanted.kind}: make its class importable"

@@ -93,8 +93,8 @@ def _is_imported_object(module: str, name: str, value: object) -> bool:
     packages = str(type(value).__module__).split(".")
     if packages[0] in ("builtins", module.partition(".")[0]) or is_user_code(type(value)):
         return False
-    homes = (sys.modules.get(".".join(packages[: index + 1])) for index in range(len(packages)))
-    names = [key for home in homes for key, each in read_namespace(home).copy().items() if each is value]
+    owners = (sys.modules.get(".".join(packages[: index + 1])) for index in range(len(packages)))
+    names = [key for owner in owners for key, each in read_namespace(owner).copy().items() if each is value]
     if not names or name in names:
         return bool(names)
     # Under another name, it may be a choice among the library's constants, as in `ZONE = datetime.UTC`.

@@ -180,8 +180,10 @@ class Assignments:
                     root = alias.name.partition(".")[0]
                     yield (alias.asname, alias.name) if alias.asname else (root, root)
             elif isinstance(node, ast.ImportFrom) and node.level <= package.count(".") + bool(package):
-                home = resolve_name("." * node.level + (node.module or ""), package)
-                yield from ((alias.asname or alias.name, f"{home}.{alias.name}") for alias in node.names)
+                from_module = resolve_name("." * node.level + (node.module or ""), package)
+                yield from (
+                    (alias.asname or alias.name, f"{from_module}.{alias.name}") for alias in node.names
+                )
 
 
 def read_assignments(module: str) -> Assignments:
@@ -201,7 +203,7 @@ def follow_calls(
             source = read_assignments(module)
             yield source, function
             callees = map(split_module, source.callees.get(function, ()))
-            functions += {(home, names[0]) for home, names in callees if len(names) == 1} - set(functions)
+            functions += {(owner, names[0]) for owner, names in callees if len(names) == 1} - set(functions)
 
 
 def split_module(dotted: Dotted) -> tuple[str, Dotted]:

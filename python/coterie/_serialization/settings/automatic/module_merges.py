@@ -134,8 +134,8 @@ class AutomaticMerge(ModuleMerge):
 
     def _list_names(self, path: Path) -> Iterator[Dotted]:
         """Yield the dotted names of a value and of its owners, without their modules."""
-        for home in {self._module, *self._find_homes(path[0])}:
-            yield from ((*home.split("."), *path[: index + 1]) for index in range(len(path)))
+        for module in {self._module, *self._find_defining_modules(path[0])}:
+            yield from ((*module.split("."), *path[: index + 1]) for index in range(len(path)))
 
     def _is_assigned(self, path: Path) -> bool:
         """Return whether the source of the running modules changes a value or one of its owners."""
@@ -175,21 +175,21 @@ class AutomaticMerge(ModuleMerge):
         """Return whether each import computes another value, such as ``os.getpid()``, and nothing else assigns it."""
         name = next(key for key in reversed(path) if isinstance(key, str))
         # The variable, or the class of its object, may have been imported from another module.
-        homes = {self._module, *self._find_homes(path[0])}
-        sources = [read_assignments(home) for home in homes]
+        modules = {self._module, *self._find_defining_modules(path[0])}
+        sources = [read_assignments(module) for module in modules]
         changed = self._analysis.changed.union(*(each.assigned for each in sources))
-        is_global_assigned = any((*home.split("."), name) in changed for home in homes)
+        is_global_assigned = any((*module.split("."), name) in changed for module in modules)
         is_assigned = is_global_assigned or name in self._snapshot.scope.attributes
         return not is_assigned and any(each.is_varying(name) for each in sources)
 
-    def _find_homes(self, name: str) -> Iterator[str]:
+    def _find_defining_modules(self, name: str) -> Iterator[str]:
         value = vars(sys.modules[self._module]).get(name)
-        for home in self._snapshot.modules:
+        for module in self._snapshot.modules:
             if (
-                home == type(value).__module__
-                or read_namespace(sys.modules.get(home)).get(name, MISSING) is value
+                module == type(value).__module__
+                or read_namespace(sys.modules.get(module)).get(name, MISSING) is value
             ):
-                yield home
+                yield module
 
     def is_replaced(self, path: Path) -> bool:
         return len(path) == 1 and (*self._module.split("."), *path) in self._analysis.replaced
@@ -198,8 +198,8 @@ class AutomaticMerge(ModuleMerge):
         """Return whether more is left out than connections or data that the module creates at their first use."""
         paths = self.obstacles + self.changes
         blocked = {path[0] for path in self.obstacles}
-        homes = {self._module}.union(*map(self._find_homes, blocked))
-        on_demand = set[str]().union(*(read_assignments(home).on_demand for home in homes))
+        modules = {self._module}.union(*map(self._find_defining_modules, blocked))
+        on_demand = set[str]().union(*(read_assignments(module).on_demand for module in modules))
         return any(
             path[0] not in blocked or on_demand.isdisjoint(path) or self.is_replaced(path) for path in paths
         )

@@ -311,16 +311,16 @@ class Program:
         """Return `Setup.writes` and `Setup.has_effects`."""
         calls = {
             name
-            for home, code in blocks.items()
+            for caller, code in blocks.items()
             for name in code.calls
-            if not self._look_up(home, name) and _HARMLESS.isdisjoint(name[-1:])
+            if not self._look_up(caller, name) and _HARMLESS.isdisjoint(name[-1:])
         }
         owners = {owner for code in blocks.values() for name, owner in code.commands if name in calls}
         if owners:
             return writes | {each for each in owners if each and ".".join(each) not in self._modules}, True
         if len(writes) > 1:
-            homes = [("",), tuple(function.module.split("."))]
-            return writes, bool(calls) or not all(overlaps(name, homes) for name in writes)
+            own_scopes = [("",), tuple(function.module.split("."))]
+            return writes, bool(calls) or not all(overlaps(name, own_scopes) for name in writes)
         # A value that is its own flag and is used, as in a cache, holds the results of its calls.
         (flag,) = writes
         is_used = overlaps(flag, function.returned) or self._find_shared(self._readers, writes, blocks)

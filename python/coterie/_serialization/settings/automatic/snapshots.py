@@ -202,8 +202,8 @@ def _read_installed_variables(sources: Iterable[Assignments], scope: Scope) -> d
                 continue
             value = getattr(sys.modules[module], "__dict__", {}).get(names[0], ...)
             if dotted in source.called and len(names) == 1 and type(value) is FunctionType:
-                for home, name, used in _find_used_data(value):
-                    variables[home][name] = used
+                for defining_module, name, used in _find_used_data(value):
+                    variables[defining_module][name] = used
             elif value is not ...:
                 variables[module][names[0]] = value
     return {name: each for name, each in variables.items() if type(sys.modules.get(name)) is ModuleType}
