@@ -22,13 +22,21 @@ from support.serialization import pickle_samples as samples
 
 RECORDED = Path(__file__).parents[2] / "data" / "release-0.6.0"
 RECORDED_PATHS = (RECORDED / "pickled-paths.txt").read_text().split()
-#: The module that defines each frozen path's object now.
-FROZEN = {
-    f"coterie.{module}:{name}": f"coterie.{home}"
-    for paths, home in former.PICKLED_PATHS.items()
-    for module, names in [paths.split(":")]
-    for name in names.split()
+#: The private names that later releases have added to the pickles of lazy arrays, by module.
+LATER_NAMES = {
+    "_core.windows": "WindowFunction",
+    "_routines.histograms": "_Counts",
+    "_routines.order_statistics": "_of_lines",
+    "_routines.outputs": "Output _call_and_box _call_and_pack _unbox _unpack",
+    "_routines.products": "_on_dense_windows",
+    "_routines.reductions": "_complex",
+    "_routines.windows": "_viewed _weighted",
 }
+LATER_PATHS = [
+    f"coterie.array.{module}:{name}" for module, names in LATER_NAMES.items() for name in names.split()
+]
+#: The private paths that pickles may name. A new class that gets pickled needs a public name instead.
+FROZEN = {*RECORDED_PATHS, *LATER_PATHS}
 # These are caught before they reach a user.
 INTERNAL_ERRORS = {"EntryTooLargeError", "_LockUnansweredError"}
 REMEDY = "give a new class a public name; after a move, see PICKLED_PATHS in _base/former.py"
@@ -43,7 +51,7 @@ def unknown(paths: set[str]) -> set[str]:
     """Return the paths that are neither public nor frozen."""
     return {
         path
-        for path in paths - FROZEN.keys()
+        for path in paths - FROZEN
         for module, name in [path.split(":")]
         if "._" in module or name not in import_module(module).__all__
     }
@@ -77,27 +85,22 @@ def test_the_guard_sees_a_private_path() -> None:
 
 
 def test_each_frozen_path_leads_to_an_object_that_pickles_under_it() -> None:
-    for path, home in FROZEN.items():
+    for path in sorted(FROZEN):
         try:
             value = load(path)
         except ModuleNotFoundError as error:
             if error.name == "distributed":  # an optional dependency
                 continue
             raise
-        assert value is attrgetter(path.split(":")[1])(sys.modules[home]), path
         for dumps in (pickle.dumps, cloudpickle.dumps):
             assert samples.names_in(dumps(value)) == {path}, REMEDY
 
 
-def test_the_table_has_only_paths_of_the_release_and_later_ones_of_arrays() -> None:
-    later_paths = FROZEN.keys() - RECORDED_PATHS
-    assert all(path.startswith("coterie.array.") for path in later_paths)
-    assert len(later_paths) == 12
-
-
-def test_the_other_paths_of_the_release_lead_to_public_functions() -> None:
-    for path in set(RECORDED_PATHS) - FROZEN.keys():
-        assert load(path).__name__ in import_module("coterie.array").__all__, path
+def test_each_row_of_the_table_moves_frozen_paths() -> None:
+    for paths, successor in former.PICKLED_PATHS.items():
+        module, names = paths.split(":")
+        assert module != successor
+        assert {f"coterie.{module}:{name}" for name in names.split()} <= FROZEN
 
 
 def test_a_module_can_move_out_of_a_package_that_is_gone(monkeypatch) -> None:
@@ -117,14 +120,14 @@ def test_tasks_that_the_release_has_pickled_run(monkeypatch) -> None:
         assert [job.result(timeout=0) for job in jobs] == [5, 9, 9]
 
 
-@pytest.mark.parametrize("module", former._HOMES)
+@pytest.mark.parametrize("module", former._MOVED_MODULES)
 def test_every_target_of_a_former_module_exists(module: str) -> None:
     # A name that no target has makes the hook import all of them.
     assert not hasattr(import_module(f"coterie.{module}"), "no_such_name")
 
 
 def test_the_guard_sees_a_missing_target(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(former._HOMES, "_removed", ("client", "_missing"))
+    monkeypatch.setitem(former._MOVED_MODULES, "_removed", ("client", "_missing"))
     module = former.FormerModules().create_module(former.FormerModules().find_spec("coterie._removed"))
     with pytest.raises(ModuleNotFoundError, match="_missing"):
         hasattr(module, "no_such_name")
