@@ -10,7 +10,7 @@ import numpy as np
 from coterie._base.borrowed import dask as borrowed_dask, dask_dataframe
 from coterie._base.warning import warn_caller
 from coterie.array._core import foreign
-from coterie.array._sources import stored
+from coterie.array._core.validation import is_from
 
 
 def admitted(*data: Any, counts_rows: bool = True, backs_up: bool = True) -> list[Any]:
@@ -46,7 +46,7 @@ def has_unknown_rows(data: Any) -> bool:
 
 def is_frame(data: object) -> bool:
     """Whether an object is a data frame or a series of Dask."""
-    return stored.is_from(data, "dask.dataframe")
+    return is_from(data, "dask.dataframe")
 
 
 def _as_array(frame: Any) -> Any:

@@ -36,6 +36,7 @@ from coterie._base.borrowed import (
     zarr as borrowed_zarr,
 )
 from coterie._distributed.scope import is_instance
+from coterie.array._core.validation import is_from
 from coterie.array._sources import stored
 
 # ── Releases ──
@@ -251,8 +252,8 @@ def test_variables_and_groups_keep_their_data_in_private_attributes() -> None:
     array = xr.DataArray(elements, {"x": [0, 0]}, "x")
     assert borrowed_xarray.data_of(array.variable) is elements
     assert borrowed_xarray.grouped_object(array.groupby("x")).identical(array)
-    assert stored.is_from(array, *borrowed_xarray.LABELED_ARRAYS)
-    assert stored.is_from(array.variable, *borrowed_xarray.LABELED_ARRAYS)
+    assert is_from(array, *borrowed_xarray.LABELED_ARRAYS)
+    assert is_from(array.variable, *borrowed_xarray.LABELED_ARRAYS)
 
 
 def test_duck_array_ops_has_first_and_last() -> None:
@@ -292,7 +293,7 @@ def test_a_backend_array_lies_below_layers_and_names_its_file(
     xr.Dataset({"v": ("x", [1.0])}).to_netcdf(path, group=group, engine=engine)
     with xr.open_dataset(path, group=group, engine=engine) as data:
         array = stored.unwrapped(borrowed_xarray.data_of(data.v.variable))
-        assert stored.is_from(array, borrowed_xarray.SCIPY_BACKEND, *borrowed_xarray.HDF5_BACKENDS)
+        assert is_from(array, borrowed_xarray.SCIPY_BACKEND, *borrowed_xarray.HDF5_BACKENDS)
         assert borrowed_xarray.netcdf_location(array) == (path, variable)
         if engine == "netcdf4":
             array.datastore.autoclose = not array.datastore.autoclose

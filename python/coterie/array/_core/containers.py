@@ -14,7 +14,7 @@ from coterie._distributed.scope import is_instance
 from coterie.array._core import adapters, foreign
 from coterie.array._core.base import Array, map_arrays
 from coterie.array._core.context import ComputeContext
-from coterie.array._sources.stored import is_from
+from coterie.array._core.validation import is_from
 
 _Change = Callable[[list[Any]], Sequence[object]]
 

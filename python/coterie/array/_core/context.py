@@ -20,12 +20,14 @@ from coterie._pool.progress import Bar, Watcher
 from coterie.array._core import adapters
 from coterie.array._core.threads import this_thread
 from coterie.array._core.types import NDArray
-from coterie.array._sources.stored import REMOTE_THREADS
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
 
     from coterie._distributed.graph import Engine
+
+#: The number of threads that read from an object store. It may exceed the CPU count, because they mostly wait.
+REMOTE_THREADS = 16
 
 _T = TypeVar("_T")
 _R = TypeVar("_R")

@@ -8,15 +8,17 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, ClassVar, NamedTuple, Self, get_args
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Self, get_args
 
 import numpy as np
 
 from coterie._coterie import ArrayBlock, ArrayNode, array_steps
 from coterie.array._core.default_engines import DefaultEngine
 from coterie.array._core.types import NDArray, Span, ViewAxis
-from coterie.array._sources.readers import Reader
 from coterie.exceptions import InternalError
+
+if TYPE_CHECKING:
+    from coterie.array._sources.readers import Reader
 
 #: The index of a block along each axis.
 Block = tuple[int, ...]

@@ -30,7 +30,7 @@ from coterie.array._core.expressions import (
 )
 from coterie.array._core.memory import from_numpy
 from coterie.array._core.unresolved import resolved_inputs, steps_of
-from coterie.array._core.validation import check_plain
+from coterie.array._core.validation import check_plain, is_from
 from coterie.array._sources import stored
 from coterie.array._sources.reading import from_source, is_source
 
@@ -58,11 +58,11 @@ def admit(thing: Any, *, backs_up: bool = True) -> Any:
     if is_delayed(thing):
         raise TypeError("a delayed object has no shape and dtype; pass da.from_delayed(value, shape, dtype)")
     if is_lazy(thing):
-        if stored.is_from(thing, "xarray"):
+        if is_from(thing, "xarray"):
             return admit(thing.data, backs_up=backs_up)
         return adapters.dask().admit(thing, backs_up=backs_up)
     check_plain(thing)
-    if isinstance(thing, np.ndarray) or stored.is_from(thing, "xarray") or not is_source(thing):
+    if isinstance(thing, np.ndarray) or is_from(thing, "xarray") or not is_source(thing):
         return thing
     array = from_source(thing)
     needs_open_file = stored.lock_of(thing) is stored.library_lock
@@ -80,7 +80,7 @@ def admit_lazy(things: Any) -> Any:
     def is_dasks(thing: object) -> bool:
         if type(thing) in _FAMILIAR or isinstance(thing, Array):
             return False
-        return (hasattr(type(thing), "__dask_graph__") and stored.is_from(thing, "dask")) or is_future(thing)
+        return (hasattr(type(thing), "__dask_graph__") and is_from(thing, "dask")) or is_future(thing)
 
     return map_arrays(adapters.dask().admit_argument, things, is_dasks)
 
@@ -102,9 +102,9 @@ def is_dask_class(kind: type) -> bool:
 
 def is_lazy(thing: Any) -> bool:
     """Whether an object is an array or a data frame of Dask, or an xarray object that holds a chunked array."""
-    if stored.is_from(thing, "xarray"):
+    if is_from(thing, "xarray"):
         return hasattr(type(thing), "data") and getattr(thing, "chunks", None) is not None
-    return is_dask_array(thing) or stored.is_from(thing, "dask.dataframe")
+    return is_dask_array(thing) or is_from(thing, "dask.dataframe")
 
 
 def has_masked_chunks(thing: Any) -> bool:

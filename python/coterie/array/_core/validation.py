@@ -12,7 +12,6 @@ from coterie._base.borrowed import xarray as borrowed_xarray
 from coterie._base.former import keep_pickled_paths
 from coterie.array._core.base import Array
 from coterie.array._core.types import DType, NDArray
-from coterie.array._sources.stored import is_from
 
 
 def check_plain(thing: Any, what: str = "an input", *, may_drop_unit: bool = False) -> None:
@@ -57,6 +56,13 @@ def _find_loss(thing: Any, may_drop_unit: bool) -> _Loss | None:
     if has_own_ufuncs:
         return _Loss("use np.asarray(x) if the numbers mean the same without the subclass", is_refused=False)
     return _Loss("use one column at a time, as in x['name']") if _encoded_columns(thing) else None
+
+
+def is_from(thing: object, *modules: str) -> bool:
+    """Whether an object's class is defined in one of these modules or packages, which need not be imported."""
+    # Check the base classes too, to recognize a user's subclass of a library's class.
+    prefixes = [f"{kind.__module__}." for kind in type(thing).__mro__]
+    return any(prefix.startswith(f"{module}.") for prefix in prefixes for module in modules)
 
 
 def has_unit(thing: object) -> bool:

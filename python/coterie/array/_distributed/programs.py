@@ -14,10 +14,11 @@ from coterie._base.former import keep_pickled_paths
 from coterie._coterie import ArrayBlock, ArrayNode, array_compute
 from coterie._distributed.cancellation import checkpoint
 from coterie._distributed.tasks import Parcel, opened
+from coterie.array._core.context import REMOTE_THREADS
 from coterie.array._core.expressions import Block, BlockFunction, Call, Operation, Region
 from coterie.array._core.types import NDArray, Span
 from coterie.array._distributed.indices import Selection, take
-from coterie.array._sources import portable, stored
+from coterie.array._sources import portable
 
 #: Turns the results of a program into the value of its task.
 Finish = Callable[[list[NDArray]], object]
@@ -110,9 +111,7 @@ def run(program: Program, inputs: list[object], finish: Finish | None) -> object
         with portable.closed_by(files):
             nodes, is_remote = program.build(inputs)
         # Use a single thread, because other tasks occupy the other CPUs. Only reads from an object store get more.
-        blocks = array_compute(
-            nodes, int(is_remote), progress=checkpoint(), remote_threads=stored.REMOTE_THREADS
-        )
+        blocks = array_compute(nodes, int(is_remote), progress=checkpoint(), remote_threads=REMOTE_THREADS)
     arrays = list(map(np.asarray, blocks))
     return arrays if finish is None else finish(arrays)
 

@@ -16,11 +16,10 @@ from coterie.array._core.base import Array, assign, is_unresolved, map_arrays, t
 from coterie.array._core.dispatch import IMPLEMENTATIONS, dispatch
 from coterie.array._core.threads import this_thread
 from coterie.array._core.types import ArrayLike, Axes, Casting, DTypeLike, Function, NDArray
-from coterie.array._core.validation import check_plain
+from coterie.array._core.validation import check_plain, is_from
 from coterie.array._dask import collection as dask
 from coterie.array._routines import creation, elementwise, gufuncs, indexing, products, reductions
 from coterie.array._routines.arguments import axes_of, write
-from coterie.array._sources import stored
 
 # ── Ufuncs ───────────────────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -41,7 +40,7 @@ def ufunc(ufunc: np.ufunc, method: str, inputs: tuple[Any, ...], settings: dict[
     if not all(map(elementwise.is_operand, inputs)):
         # Unlike pint, astropy does not handle the call either, and NumPy's error would name no remedy.
         for one in inputs:
-            if stored.is_from(one, "astropy"):
+            if is_from(one, "astropy"):
                 check_plain(one)
         return NotImplemented
     if method == "at":

@@ -15,10 +15,11 @@ from coterie.array._core.base import Array, new_array, state_of
 from coterie.array._core.expressions import Call, Memory, flattened, last_operation
 from coterie.array._core.memory import distinct
 from coterie.array._core.unresolved import resolved_inputs
+from coterie.array._core.validation import is_from
 from coterie.array._distributed.programs import Program, Sent
 from coterie.array._sources import portable
 from coterie.array._sources.readers import Reader
-from coterie.array._sources.stored import is_from, is_remote, is_shared_store, unwrapped
+from coterie.array._sources.stored import is_remote, is_shared_store, unwrapped
 
 
 class _ResultOf:

@@ -30,12 +30,11 @@ from coterie.array._core.selection import selection_of
 from coterie.array._core.threads import inside, this_thread
 from coterie.array._core.types import ArrayLike, Chunks, DType, DTypeLike, NDArray, Shape
 from coterie.array._core.unresolved import AwaitsBlocks, promise
-from coterie.array._core.validation import declared, exact, fitting, takes
+from coterie.array._core.validation import declared, exact, fitting, is_from, takes
 from coterie.array._dask.graphs import Argument
 from coterie.array._routines import elementwise, shapes
 from coterie.array._routines.arguments import axis_of, of_block, template_of
 from coterie.array._routines.masking import data_of, make, mask_of
-from coterie.array._sources.stored import is_from
 
 __all__ = ["apply_along_axis", "apply_over_axes", "blockwise", "map_blocks"]
 

@@ -14,8 +14,7 @@ from coterie.array._core import recording
 from coterie.array._core.base import Array, arrays_in
 from coterie.array._core.foreign import admit, admit_all, is_dask_array, is_delayed
 from coterie.array._core.interface import Operand
-from coterie.array._core.validation import has_unit
-from coterie.array._sources.stored import is_from
+from coterie.array._core.validation import has_unit, is_from
 
 __all__ = [
     "Ufunc", "abs", "absolute", "add", "arccos", "arccosh", "arcsin", "arcsinh", "arctan", "arctan2",

@@ -13,7 +13,8 @@ from typing import Any
 
 from coterie._base.contexts import contextmanager
 from coterie._base.system import paths
-from coterie.array._sources.stored import is_from, library_lock, protocols_of
+from coterie.array._core.validation import is_from
+from coterie.array._sources.stored import library_lock, protocols_of
 
 _LOCKS = (type(threading.Lock()), type(threading.RLock()))
 # The names that h5py gives to its driver for ordinary files.

@@ -14,6 +14,7 @@ from typing import Any
 from coterie._base.borrowed import xarray as borrowed_xarray
 from coterie.array._core import chunking
 from coterie.array._core.types import Chunks
+from coterie.array._core.validation import is_from
 
 # A single lock for all HDF5 and netCDF files, because the libraries are not thread-safe even across different
 # files. h5py's own lock is not enough: netCDF4 and PyTables have none, and all three may share one copy of
@@ -22,19 +23,10 @@ library_lock = threading.RLock()
 _HDF5_MODULES = ("h5netcdf", "h5py", "netCDF4", "tables")
 _XARRAY_NETCDF_MODULES = (*borrowed_xarray.HDF5_BACKENDS, borrowed_xarray.SCIPY_BACKEND)
 
-#: The number of threads that read from an object store. It may exceed the CPU count, because they mostly wait.
-REMOTE_THREADS = 16
 # Small chunks are batched into reads of up to this many bytes, as even a tiny read costs a fraction of a millisecond.
 _SHORT_READ = 1 << 20
 # The largest read in bytes. Longer reads are no faster, and take more memory.
 _LONG_READ = 1 << 23
-
-
-def is_from(thing: object, *modules: str) -> bool:
-    """Whether an object's class is defined in one of these modules or packages, which need not be imported."""
-    # Check the base classes too, to recognize a user's subclass of a library's class.
-    homes = [f"{kind.__module__}." for kind in type(thing).__mro__]
-    return any(home.startswith(f"{module}.") for home in homes for module in modules)
 
 
 def layers_of(source: object) -> list[Any]:
