@@ -13,6 +13,7 @@ import numpy as np
 
 from coterie._coterie import ArrayNode
 from coterie.array._core import calls, chunking, foreign, running, tracing
+from coterie.array._core.adapters import DaskInput
 from coterie.array._core.base import (
     Array,
     arrays_in,
@@ -31,7 +32,6 @@ from coterie.array._core.threads import inside, this_thread
 from coterie.array._core.types import ArrayLike, Chunks, DType, DTypeLike, NDArray, Shape
 from coterie.array._core.unresolved import AwaitsBlocks, promise
 from coterie.array._core.validation import declared, exact, fitting, is_from, takes
-from coterie.array._dask.graphs import Argument
 from coterie.array._routines import elementwise, shapes
 from coterie.array._routines.arguments import axis_of, of_block, template_of
 from coterie.array._routines.masking import data_of, make, mask_of
@@ -111,7 +111,7 @@ def _trial(function: Callable[..., object], args: Sequence[object], kwargs: _Nam
 
 
 def _is_delayed(thing: object) -> bool:
-    return type(thing) is Argument
+    return isinstance(thing, DaskInput)
 
 
 def _with_values(arguments: object) -> Any:
@@ -288,7 +288,7 @@ def call_blocks(
     constants = foreign.admit_lazy(constants)
     whole = arrays_in(constants)
     with_whole = template_of(constants)
-    delayed: list[Argument] = []
+    delayed: list[DaskInput] = []
     map_arrays(delayed.append, constants, _is_delayed)
     first_whole = len(chunked)  # `call` may be pickled, so it must not refer to the arrays
     arrays = [array.array if isinstance(array, Blocks) else array for array, _ in chunked] + whole
