@@ -72,10 +72,6 @@ from coterie.array import (
     utils as utils,
 )
 from coterie.array._array import Array
-from coterie.array._core import running as _running
-from coterie.array._core.dispatch import register_by_name as _register_by_name
-from coterie.array._core.recording import record_functions as _record_functions
-from coterie.array._core.running import *
 from coterie.array._dask import collection as _collection
 from coterie.array._dask.collection import *
 from coterie.array._io import files as _files, storing as _storing
@@ -119,6 +115,10 @@ from coterie.array._routines.reductions import *
 from coterie.array._routines.sets import *
 from coterie.array._routines.shapes import *
 from coterie.array._routines.ufuncs import *
+from coterie.array._runtime import running as _running
+from coterie.array._runtime.dispatch import register_by_name as _register_by_name
+from coterie.array._runtime.recording import record_functions as _record_functions
+from coterie.array._runtime.running import *
 from coterie.array.core import unify_chunks
 from coterie.array.utils import assert_eq
 

@@ -15,17 +15,7 @@ import numpy as np
 from coterie._base.borrowed import dask as borrowed_dask
 from coterie._distributed import layers
 from coterie.array import standard
-from coterie.array._core import (
-    adapters,
-    base,
-    chunking,
-    earlier,
-    explaining,
-    foreign,
-    interface,
-    recording,
-    running,
-)
+from coterie.array._core import adapters, base, chunking, earlier, explaining, interface
 from coterie.array._core.earlier import also_accepts
 from coterie.array._core.masks import has_mask, is_masked
 from coterie.array._core.resolver import boxed
@@ -50,6 +40,7 @@ from coterie.array._routines import (
     shapes,
 )
 from coterie.array._routines.arguments import axes_of
+from coterie.array._runtime import foreign, recording, running
 
 _T = TypeVar("_T")
 _Operator = Callable[["Array", Any], "Array"]

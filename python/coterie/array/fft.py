@@ -20,11 +20,11 @@ import numpy as np
 
 from coterie.array._core import calls
 from coterie.array._core.base import Array, known_shape
-from coterie.array._core.dispatch import ignores_dask_masks, like
 from coterie.array._core.types import ArrayLike, Axes, ChunksLike, DTypeLike, NDArray
 from coterie.array._routines import creation, elementwise
 from coterie.array._routines.arguments import axes_of
 from coterie.array._routines.shapes import roll
+from coterie.array._runtime.dispatch import ignores_dask_masks, like
 
 __all__ = [
     "fft", "fft2", "fft_wrap", "fftfreq", "fftn", "fftshift", "hfft", "ifft", "ifft2", "ifftn", "ifftshift",

@@ -26,9 +26,8 @@ import numpy as np
 from numpy.linalg import LinAlgError
 
 from coterie.array import random
-from coterie.array._core import calls, chunking, recording
+from coterie.array._core import calls, chunking
 from coterie.array._core.base import Array, is_unresolved, known_shape
-from coterie.array._core.dispatch import dispatch, ignores_dask_masks
 from coterie.array._core.types import ArrayLike, Axes, DTypeLike, NDArray, Shape
 from coterie.array._routines import elementwise, factors, reductions
 from coterie.array._routines.arguments import axes_of
@@ -38,6 +37,8 @@ from coterie.array._routines.creation import arange, eye, zeros
 from coterie.array._routines.padding import tril, triu
 from coterie.array._routines.products import alone, dot, matmul, outer, tensordot
 from coterie.array._routines.shapes import concatenate, diagonal as _diagonal, moveaxis, stack
+from coterie.array._runtime import recording
+from coterie.array._runtime.dispatch import dispatch, ignores_dask_masks
 
 __all__ = [
     "cholesky", "cross", "det", "diagonal", "eigh", "eigvalsh", "inv", "lstsq", "lu", "matmul", "matrix_norm",

@@ -24,15 +24,15 @@ from typing import Any, overload
 
 import numpy as np
 
-from coterie.array._core import recording
 from coterie.array._core.base import Array, assign
-from coterie.array._core.foreign import may_have_mask
 from coterie.array._core.interface import SplitEvery
 from coterie.array._core.masks import is_masked, known_fill_value
 from coterie.array._core.memory import needs_copy
 from coterie.array._core.types import ArrayLike, Axes, ChunksLike, DType, DTypeLike, NDArray
 from coterie.array._routines import creation, elementwise, indexing, mask_rules, masking, reductions, shapes
 from coterie.array._routines.reductions import average
+from coterie.array._runtime import recording
+from coterie.array._runtime.foreign import may_have_mask
 
 __all__ = [
     "average", "count", "empty_like", "filled", "fix_invalid", "getdata", "getmaskarray", "masked_array",

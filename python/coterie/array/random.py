@@ -26,10 +26,10 @@ from coterie._coterie import ArrayNode
 from coterie.array._core import calls, chunking, earlier
 from coterie.array._core.base import Array, arrays_in, from_node, known_shape, with_chunks
 from coterie.array._core.expressions import Region
-from coterie.array._core.foreign import admit
 from coterie.array._core.types import ArrayLike, ChunksLike, DType, DTypeLike, NDArray, ShapeLike
 from coterie.array._routines.arguments import as_shape, key_along, template_of
 from coterie.array._routines.elementwise import asarray, astype, broadcast
+from coterie.array._runtime.foreign import admit
 
 __all__ = [
     "Generator",

@@ -19,7 +19,6 @@ from typing import Any, NamedTuple
 import numpy as np
 from scipy import special  # type: ignore[import-untyped]
 
-from coterie.array._core import running
 from coterie.array._core.base import Array
 from coterie.array._core.masks import unmasked
 from coterie.array._core.types import ArrayLike, Axes, DType
@@ -27,6 +26,7 @@ from coterie.array._routines import elementwise, reductions
 from coterie.array._routines.arguments import axes_of
 from coterie.array._routines.elementwise import asarray, where
 from coterie.array._routines.shapes import broadcast_arrays, stack
+from coterie.array._runtime import running
 
 __all__ = [
     "TestResult", "chisquare", "f_oneway", "kurtosis", "kurtosistest", "moment", "normaltest",

@@ -9,8 +9,8 @@ import numpy as np
 
 from coterie._base.borrowed import dask as borrowed_dask, dask_dataframe
 from coterie._base.warning import warn_caller
-from coterie.array._core import foreign
 from coterie.array._core.validation import is_from
+from coterie.array._runtime import foreign
 
 
 def admitted(*data: Any, counts_rows: bool = True, backs_up: bool = True) -> list[Any]:

@@ -16,7 +16,7 @@ from coterie._base.sizes import parse_bytes
 from coterie._base.system.free_memory import free_memory
 from coterie._distributed.cancellation import checked
 from coterie.array import Array, compute, from_array, ma, persist
-from coterie.array._core import calls, chunking, running, sharing
+from coterie.array._core import calls, chunking, sharing
 from coterie.array._core.base import is_same, is_unresolved
 from coterie.array._core.calls import node
 from coterie.array._core.expressions import Call, Map, View, operations_of
@@ -25,6 +25,7 @@ from coterie.array._core.selection import selection_of
 from coterie.array._core.types import DType, NDArray, Shape
 from coterie.array._core.unresolved import AwaitsLengths, Part, promise
 from coterie.array._routines.products import one_thread
+from coterie.array._runtime import running
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:

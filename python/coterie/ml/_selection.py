@@ -9,8 +9,8 @@ from sklearn import metrics, model_selection  # type: ignore[import-untyped]
 from sklearn.utils.multiclass import unique_labels  # type: ignore[import-untyped]
 
 from coterie.array import Array, union1d
-from coterie.array._core import running
 from coterie.array._core.types import NDArray
+from coterie.array._runtime import running
 from coterie.ml._estimator import check_weight, checked_weights, is_chunked
 from coterie.ml._inputs import admitted
 from coterie.ml._rows import Rows, with_known_rows

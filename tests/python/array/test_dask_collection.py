@@ -19,7 +19,7 @@ from dask.callbacks import Callback
 from dask.diagnostics.progress import ProgressBar
 
 import coterie.array as da
-from coterie.array._core import running
+from coterie.array._runtime import running
 from support.programs import output_of
 
 theirs: Any = dask.array

@@ -19,10 +19,11 @@ import pytest
 import xarray as xr
 
 import coterie.array as da
-from coterie.array._core import calls, running, spilling
+from coterie.array._core import calls, spilling
 from coterie.array._core.context import ComputeContext, active_context
 from coterie.array._core.threads import inside
 from coterie.array._dask import requests as dask_requests
+from coterie.array._runtime import running
 from coterie.array._sources import stored
 from support.arrays.counted_source import Counted
 from support.arrays.routines import STREAMING, WAITING, WHOLE, apply, cases, shapes_for

@@ -18,8 +18,9 @@ import xarray as xr
 
 import coterie.array as da
 from coterie._coterie import array_compute, array_explain
-from coterie.array._core import calls, running
+from coterie.array._core import calls
 from coterie.array._core.base import is_unresolved
+from coterie.array._runtime import running
 from coterie.array._sources import stored
 from support.arrays.routines import (
     MODULES,

@@ -11,7 +11,7 @@ import pytest
 import xarray as xr
 
 import coterie.array as da
-from coterie.array._core import running
+from coterie.array._runtime import running
 from support.arrays.xarray_samples import chunked, computed_too_early, holds, weather
 
 # Each expression of the dataset `ds` and its variables `t` (warm), `r` (rain) and `h` (height).

@@ -6,8 +6,9 @@ import pytest
 import xarray as xr
 
 import coterie.array as da
-from coterie.array._core import calls, running
+from coterie.array._core import calls
 from coterie.array._interop import flox
+from coterie.array._runtime import running
 from support.arrays.xarray_samples import computed_too_early, holds, weather
 
 pytest.importorskip("flox")

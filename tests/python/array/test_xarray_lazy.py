@@ -17,8 +17,8 @@ import pytest
 import xarray as xr
 
 import coterie.array as da
-from coterie.array._core import running
 from coterie.array._interop import xarray as manager, xarray_hooks
+from coterie.array._runtime import running
 from support.arrays.xarray_samples import chunked, computed_too_early, holds, weather
 
 pytest.importorskip("xarray", minversion="2026.7")  # earlier releases call Dask in more places

@@ -24,6 +24,7 @@ RECORDED = Path(__file__).parents[2] / "data" / "release-0.6.0"
 RECORDED_PATHS = (RECORDED / "pickled-paths.txt").read_text().split()
 #: The private names that later releases have added to the pickles of lazy arrays, by module.
 LATER_NAMES = {
+    "_core.running": "engine_for",
     "_core.windows": "WindowFunction",
     "_routines.histograms": "_Counts",
     "_routines.order_statistics": "_of_lines",

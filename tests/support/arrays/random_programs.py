@@ -29,7 +29,8 @@ import numpy as np
 
 import coterie.array as da
 from coterie._coterie import array_compute
-from coterie.array._core import calls, running
+from coterie.array._core import calls
+from coterie.array._runtime import running
 from coterie.array._sources import stored
 from support.arrays import operations
 from support.arrays.operations import HELPERS, OPERATIONS, SOURCES, WORDS, File

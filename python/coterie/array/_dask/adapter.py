@@ -7,9 +7,9 @@ from typing import Any
 
 import numpy as np
 
-from coterie.array._core import foreign
 from coterie.array._core.context import ComputeContext
 from coterie.array._dask import graphs, inputs, progress, replay
+from coterie.array._runtime import foreign
 
 
 class DaskAdapter:

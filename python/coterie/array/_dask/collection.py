@@ -18,7 +18,6 @@ from coterie._base.borrowed import dask as borrowed_dask, distributed as borrowe
 from coterie._base.former import keep_pickled_paths
 from coterie._distributed import layers
 from coterie._distributed.scope import is_future
-from coterie.array._core import running
 from coterie.array._core.base import Array
 from coterie.array._core.expressions import Block
 from coterie.array._core.masks import is_masked
@@ -27,6 +26,7 @@ from coterie.array._dask import inputs, requests as dask_requests, tasks as dask
 from coterie.array._dask.tasks import token
 from coterie.array._routines import creation
 from coterie.array._routines.blocks import blockwise, call_blocks, promised
+from coterie.array._runtime import running
 from coterie.exceptions import ConfigError
 
 __all__ = ["PerformanceWarning", "array_expr_enabled", "atop", "from_dask", "from_delayed"]

@@ -20,13 +20,13 @@ from coterie.array._core.adapters import DaskInput
 from coterie.array._core.base import Array, from_node
 from coterie.array._core.context import ComputeContext
 from coterie.array._core.expressions import Block, Region, functions_in, last_operation, operations_of
-from coterie.array._core.foreign import has_masked_chunks, is_dask_array
 from coterie.array._core.masks import LazyFillValue, Masked, fill_value_of
 from coterie.array._core.resolver import Resolver, Unresolved, unresolved_of
 from coterie.array._core.types import Chunks, DType, NDArray, Shape
 from coterie.array._core.unresolved import promise, resolved_inputs, steps_of
 from coterie.array._core.validation import REMEDY, MisdeclaredError, check_plain, declared, fitting
 from coterie.array._dask import backups, graphs as dask_graphs
+from coterie.array._runtime.foreign import has_masked_chunks, is_dask_array
 
 if TYPE_CHECKING:
     from distributed import Client, Future

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any
 from dask.delayed import Delayed
 
 from coterie._base.borrowed import xarray as borrowed_xarray
-from coterie.array._core import running
 from coterie.array._core.base import Array
 from coterie.array._dask import requests as dask_requests, schedulers as dask_schedulers, tasks as dask_tasks
+from coterie.array._runtime import running
 
 if TYPE_CHECKING:
     from coterie._distributed.graph import Task

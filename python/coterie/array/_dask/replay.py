@@ -18,10 +18,10 @@ from typing import Any
 
 import numpy as np
 
-from coterie.array._core import foreign
 from coterie.array._core.base import Array, arrays_in, map_arrays, state_of
 from coterie.array._core.types import Function
 from coterie.array._core.validation import MisdeclaredError
+from coterie.array._runtime import foreign
 
 # A record holds a copy of each NumPy argument. A call with more bytes in one is not recorded.
 _ARGUMENT_MAX = 16 << 20

@@ -12,9 +12,9 @@ from typing import Any, NamedTuple
 from coterie._base.borrowed import dask as borrowed_dask
 from coterie._base.sizes import parse_bytes
 from coterie._pool.progress import Bar
-from coterie.array._core import running
 from coterie.array._core.base import Array
 from coterie.array._core.context import ComputeContext, Progress
+from coterie.array._runtime import running
 from coterie.exceptions import StoppedError
 
 

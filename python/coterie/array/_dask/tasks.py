@@ -18,7 +18,7 @@ import numpy as np
 
 from coterie._distributed.dask_requests import Join, JoinableLayer
 from coterie._distributed.scope import default_client, has_default_client, is_future, is_instance
-from coterie.array._core import calls, chunking, running
+from coterie.array._core import calls, chunking
 from coterie.array._core.base import Array, is_same, is_unresolved, state_of
 from coterie.array._core.default_engines import Persisted
 from coterie.array._core.expressions import (
@@ -40,6 +40,7 @@ from coterie.array._core.unresolved import resolved_inputs
 from coterie.array._core.validation import REMEDY, MisdeclaredError
 from coterie.array._dask import graphs as dask_graphs, schedulers as dask_schedulers
 from coterie.array._dask.schedulers import context_of_task
+from coterie.array._runtime import running
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:

@@ -11,15 +11,16 @@ from typing import Any
 import numpy as np
 
 from coterie.array import linalg
-from coterie.array._core import calls, containers, foreign, running
+from coterie.array._core import calls
 from coterie.array._core.base import Array, assign, is_unresolved, map_arrays, try_counting
-from coterie.array._core.dispatch import IMPLEMENTATIONS, dispatch
 from coterie.array._core.threads import this_thread
 from coterie.array._core.types import ArrayLike, Axes, Casting, DTypeLike, Function, NDArray
 from coterie.array._core.validation import check_plain, is_from
 from coterie.array._dask import collection as dask
 from coterie.array._routines import creation, elementwise, gufuncs, indexing, products, reductions
 from coterie.array._routines.arguments import axes_of, write
+from coterie.array._runtime import containers, foreign, running
+from coterie.array._runtime.dispatch import IMPLEMENTATIONS, dispatch
 
 # ── Ufuncs ───────────────────────────────────────────────────────────────────────────────────────────────────────────
 

@@ -19,7 +19,7 @@ from xarray.namedarray.parallelcompat import ChunkManagerEntrypoint
 import coterie.array as da
 from coterie._base.borrowed import xarray as borrowed_xarray
 from coterie.array import core
-from coterie.array._core import calls, chunking, foreign, memory
+from coterie.array._core import calls, chunking, memory
 from coterie.array._core.threads import inside
 from coterie.array._core.types import AxisLike, Chunks, ChunksLike, DTypeLike, NDArray
 from coterie.array._core.unresolved import AwaitsLengths, promise
@@ -27,6 +27,7 @@ from coterie.array._interop import xarray_hooks
 from coterie.array._io import locations, storing
 from coterie.array._routines import scans
 from coterie.array._routines.products import one_thread
+from coterie.array._runtime import foreign
 from coterie.array.reductions import cumreduction
 
 _T = TypeVar("_T")

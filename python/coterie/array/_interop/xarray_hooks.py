@@ -19,10 +19,11 @@ from typing import Any
 import numpy as np
 
 from coterie._base.borrowed import flox as borrowed_flox, xarray as borrowed_xarray
-from coterie.array._core import adapters, foreign
+from coterie.array._core import adapters
 from coterie.array._core.base import Array
 from coterie.array._dask import collection as dask
 from coterie.array._io import locations
+from coterie.array._runtime import foreign
 
 # The arguments of xarray's own groupby reductions. Any other argument is meant for flox.
 _OF_XARRAY = {"ddof", "dim", "fill_value", "func", "keep_attrs", "min_count", "numeric_only", "q", "skipna"}

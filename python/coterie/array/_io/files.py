@@ -9,11 +9,12 @@ from pathlib import Path
 from typing import Any
 
 from coterie._base.remote import with_retries
-from coterie.array._core import chunking, foreign
+from coterie.array._core import chunking
 from coterie.array._core.base import Array, known_shape
 from coterie.array._core.types import ArrayLike, ChunksLike
 from coterie.array._io import locations, storing
 from coterie.array._routines import creation
+from coterie.array._runtime import foreign
 
 __all__ = ["from_zarr", "to_hdf5", "to_zarr"]
 

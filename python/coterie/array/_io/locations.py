@@ -19,10 +19,10 @@ from coterie.array._core.base import Array
 from coterie.array._core.calls import node
 from coterie.array._core.default_engines import Persisted
 from coterie.array._core.expressions import functions_in, operations_of
-from coterie.array._core.running import default_engines_of
 from coterie.array._core.unresolved import resolved_inputs
 from coterie.array._core.validation import is_from
 from coterie.array._dask import graphs as dask_graphs
+from coterie.array._runtime.running import default_engines_of
 from coterie.array._sources.stored import inner_store, unwrapped
 
 _LOCAL = "LocalFileSystem"

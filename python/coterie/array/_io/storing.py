@@ -17,7 +17,7 @@ import numpy as np
 
 from coterie._base.borrowed import xarray as borrowed_xarray
 from coterie._base.system import files, paths
-from coterie.array._core import chunking, foreign, running
+from coterie.array._core import chunking
 from coterie.array._core.base import Array, try_counting
 from coterie.array._core.calls import node
 from coterie.array._core.default_engines import DefaultEngine
@@ -38,6 +38,7 @@ from coterie.array._dask import graphs as dask_graphs
 from coterie.array._io import locations
 from coterie.array._routines import creation, shapes
 from coterie.array._routines.blocks import call_blocks
+from coterie.array._runtime import foreign, running
 from coterie.array._sources.portable import Portable
 from coterie.array._sources.readers import holding
 from coterie.array._sources.stored import has_uneven_grid, is_shared_store, lock_of

@@ -12,10 +12,10 @@ from numpy import can_cast, finfo, iinfo, isdtype
 
 from coterie.array._core import calls
 from coterie.array._core.base import Array, known_shape
-from coterie.array._core.dispatch import dispatch, ignores_unit, like
 from coterie.array._core.types import ArrayLike, DTypeLike, NDArray
 from coterie.array._routines import creation, elementwise, products, ranking, reductions, sets, shapes, ufuncs
 from coterie.array._routines.arguments import axes_of
+from coterie.array._runtime.dispatch import dispatch, ignores_unit, like
 
 __all__ = [
     "acos", "acosh", "argsort", "asin", "asinh", "astype", "atan", "atan2", "atanh", "bitwise_invert",

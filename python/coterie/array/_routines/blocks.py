@@ -12,7 +12,7 @@ from typing import Any, SupportsIndex
 import numpy as np
 
 from coterie._coterie import ArrayNode
-from coterie.array._core import calls, chunking, foreign, running, tracing
+from coterie.array._core import calls, chunking, tracing
 from coterie.array._core.adapters import DaskInput
 from coterie.array._core.base import (
     Array,
@@ -35,6 +35,8 @@ from coterie.array._core.validation import declared, exact, fitting, is_from, ta
 from coterie.array._routines import elementwise, shapes
 from coterie.array._routines.arguments import axis_of, of_block, template_of
 from coterie.array._routines.masking import data_of, make, mask_of
+from coterie.array._runtime import foreign, running
+from coterie.array._runtime.running import engine_for
 
 __all__ = ["apply_along_axis", "apply_over_axes", "blockwise", "map_blocks"]
 
@@ -472,7 +474,7 @@ def _collected(
         cuts = [list(range(length + 1)) for length in blocks]
         made = ArrayNode.call(adapted, name, inputs, list(blocks), "|b1", cuts, elastic=False, borrows=False)
         dummies = from_node(made, [(1,) * length for length in blocks], bool)
-        if stays_here or (engine := running.engine_for([dummies])) is None:
+        if stays_here or (engine := engine_for([dummies])) is None:
             adapted.stays_here = True
             dummies.compute()
         else:

@@ -9,11 +9,11 @@ import numpy as np
 
 from coterie.array._core import calls
 from coterie.array._core.base import Array
-from coterie.array._core.dispatch import ignores_dask_masks, like
 from coterie.array._core.types import ArrayLike, DTypeLike, NDArray
 from coterie.array._routines import ranking
 from coterie.array._routines.elementwise import apply, asarray, astype
 from coterie.array._routines.shapes import concatenate, diagonal
+from coterie.array._runtime.dispatch import ignores_dask_masks, like
 
 __all__ = ["corrcoef", "cov"]
 

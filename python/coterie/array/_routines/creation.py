@@ -10,14 +10,15 @@ from typing import Any, Literal, TypedDict, Unpack, overload
 import numpy as np
 
 from coterie._coterie import ArrayNode
-from coterie.array._core import calls, chunking, earlier, foreign
+from coterie.array._core import calls, chunking, earlier
 from coterie.array._core.base import Array, arrays_in, from_node, known_shape, with_chunks
-from coterie.array._core.dispatch import like
 from coterie.array._core.memory import from_numpy
 from coterie.array._core.types import ArrayLike, ChunksLike, DType, DTypeLike, NDArray, ShapeLike
 from coterie.array._core.validation import check_plain, decode_table
 from coterie.array._routines import elementwise, shapes
 from coterie.array._routines.arguments import as_shape
+from coterie.array._runtime import foreign
+from coterie.array._runtime.dispatch import like
 from coterie.array._sources.reading import from_source, is_source
 
 __all__ = [

@@ -10,12 +10,12 @@ import numpy as np
 
 from coterie.array._core import calls
 from coterie.array._core.base import Array, known_shape
-from coterie.array._core.dispatch import like
 from coterie.array._core.expressions import Block, Region
 from coterie.array._core.types import ArrayLike, Axes, DTypeLike, NDArray
 from coterie.array._routines.arguments import axes_of, key_along, spans_along
 from coterie.array._routines.elementwise import asarray, astype, isclose
 from coterie.array._routines.shapes import broadcast_to, concatenate
+from coterie.array._runtime.dispatch import like
 
 __all__ = ["allclose", "diff", "ediff1d", "gradient"]
 

@@ -14,10 +14,15 @@ from typing import Any, overload
 import numpy as np
 
 from coterie._coterie import ArrayNode
-from coterie.array._core import calls, chunking, foreign, result_chunks
+from coterie.array._core import calls, chunking, result_chunks
 from coterie.array._core.base import Array, from_node, is_unresolved
 from coterie.array._core.calls import node
-from coterie.array._core.dispatch import (
+from coterie.array._core.masks import has_mask, is_masked
+from coterie.array._core.memory import from_numpy, needs_copy
+from coterie.array._core.types import ArrayLike, Casting, Chunks, DType, DTypeLike, NDArray
+from coterie.array._core.unresolved import AwaitsElements, Part, promise
+from coterie.array._runtime import foreign
+from coterie.array._runtime.dispatch import (
     IMPLEMENTATIONS,
     MASK_RULES,
     dispatch,
@@ -25,10 +30,6 @@ from coterie.array._core.dispatch import (
     like,
     push_down,
 )
-from coterie.array._core.masks import has_mask, is_masked
-from coterie.array._core.memory import from_numpy, needs_copy
-from coterie.array._core.types import ArrayLike, Casting, Chunks, DType, DTypeLike, NDArray
-from coterie.array._core.unresolved import AwaitsElements, Part, promise
 
 __all__ = [
     "angle", "around", "choose", "clip", "conj", "fix", "i0", "imag", "isclose", "iscomplex", "isneginf",

@@ -13,19 +13,20 @@ from weakref import WeakKeyDictionary
 import numpy as np
 
 from coterie._coterie import array_bins
-from coterie.array._core import calls, foreign, running
+from coterie.array._core import calls
 from coterie.array._core.base import Array, arrays_in, is_same, is_unresolved
-from coterie.array._core.containers import replaced
-from coterie.array._core.dispatch import ignores_dask_masks, like
 from coterie.array._core.interface import SplitEvery
 from coterie.array._core.memory import from_numpy
 from coterie.array._core.resolver import Resolver, Unresolved
-from coterie.array._core.running import compute
 from coterie.array._core.types import ArrayLike, DType, NDArray, Shape
 from coterie.array._core.unresolved import AwaitsElements, AwaitsLengths, Part, promise
 from coterie.array._routines import ranking
 from coterie.array._routines.arguments import check_split
 from coterie.array._routines.elementwise import asarray, astype
+from coterie.array._runtime import foreign, running
+from coterie.array._runtime.containers import replaced
+from coterie.array._runtime.dispatch import ignores_dask_masks, like
+from coterie.array._runtime.running import compute
 
 __all__ = ["bincount", "histogram", "histogram2d", "histogramdd"]
 

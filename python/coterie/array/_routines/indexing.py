@@ -13,11 +13,9 @@ from typing import Any
 import numpy as np
 
 from coterie._coterie import ArrayNode
-from coterie.array._core import calls, chunking, foreign, result_chunks, running
+from coterie.array._core import calls, chunking, result_chunks
 from coterie.array._core.base import Array, from_node, is_same, is_unresolved, known_shape, with_chunks
 from coterie.array._core.calls import node
-from coterie.array._core.dispatch import dispatch, ignores_dask_masks, ignores_unit, like, push_down
-from coterie.array._core.inference import describe
 from coterie.array._core.memory import from_numpy
 from coterie.array._core.resolver import Resolver, Unresolved
 from coterie.array._core.selection import apply_mask, selection_of
@@ -26,6 +24,9 @@ from coterie.array._core.unresolved import AwaitsElements, AwaitsLengths, Part, 
 from coterie.array._routines import creation, elementwise
 from coterie.array._routines.arguments import axes_of, key_along, template_of
 from coterie.array._routines.shapes import atleast_1d, moveaxis, stack, view_of, with_axis
+from coterie.array._runtime import foreign, running
+from coterie.array._runtime.dispatch import dispatch, ignores_dask_masks, ignores_unit, like, push_down
+from coterie.array._runtime.inference import describe
 
 __all__ = [
     "argwhere", "compress", "extract", "flatnonzero", "nonzero", "ravel_multi_index", "shuffle", "take",

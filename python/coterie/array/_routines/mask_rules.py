@@ -15,11 +15,11 @@ from typing import Any
 import numpy as np
 
 from coterie.array._core.base import Array, arrays_in, map_arrays
-from coterie.array._core.dispatch import MASK_RULES
 from coterie.array._core.masks import is_masked, refuse_mask
 from coterie.array._core.types import ArrayLike, Axes
 from coterie.array._routines import creation, elementwise, indexing, reductions
 from coterie.array._routines.masking import data_of, fill_of, filled, make, mask_of
+from coterie.array._runtime.dispatch import MASK_RULES
 
 # This package's implementation of a NumPy function. Mask rules call it with unmasked arrays.
 _Routine = Callable[..., Array]

@@ -12,7 +12,6 @@ import numpy as np
 from coterie.array._core import calls
 from coterie.array._core.base import Array, with_chunks
 from coterie.array._core.calls import node
-from coterie.array._core.dispatch import fills_dask_masks, like
 from coterie.array._core.expressions import Block
 from coterie.array._core.interface import SplitEvery
 from coterie.array._core.types import ArrayLike, Axes, DType, NDArray, Shape
@@ -20,6 +19,7 @@ from coterie.array._routines import ranking, reductions
 from coterie.array._routines.arguments import axes_of, check_split
 from coterie.array._routines.elementwise import asarray, broadcast
 from coterie.array._routines.shapes import expand_dims, moveaxis, squeeze
+from coterie.array._runtime.dispatch import fills_dask_masks, like
 
 __all__ = [
     "argtopk", "median", "nanmedian", "nanpercentile", "nanquantile", "percentile", "quantile", "topk",

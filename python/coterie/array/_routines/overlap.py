@@ -8,13 +8,14 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from coterie.array._core import chunking, foreign
+from coterie.array._core import chunking
 from coterie.array._core.base import Array, known_shape
 from coterie.array._core.types import NDArray, Shape
 from coterie.array._core.validation import REMEDY, fitting
 from coterie.array._routines import elementwise, padding
 from coterie.array._routines.arguments import axis_of, of_block
 from coterie.array._routines.blocks import Blocks, Plan, aligned, lengths_of
+from coterie.array._runtime import foreign
 
 __all__ = ["map_overlap"]
 

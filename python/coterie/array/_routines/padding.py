@@ -9,13 +9,13 @@ import numpy as np
 
 from coterie.array._core import calls, result_chunks
 from coterie.array._core.base import Array, with_chunks
-from coterie.array._core.dispatch import ignores_dask_masks, like
 from coterie.array._core.types import ArrayLike
 from coterie.array._routines import elementwise
 from coterie.array._routines.arguments import axis_of, key_along
 from coterie.array._routines.creation import arange, full, tri
 from coterie.array._routines.elementwise import asarray, astype
 from coterie.array._routines.shapes import broadcast_to, concatenate, diagonal
+from coterie.array._runtime.dispatch import ignores_dask_masks, like
 
 __all__ = ["diag", "pad", "tril", "triu"]
 

@@ -21,7 +21,6 @@ from coterie._pool import limits
 from coterie.array._core import calls, chunking, result_chunks
 from coterie.array._core.base import Array, state_of, with_chunks
 from coterie.array._core.calls import node
-from coterie.array._core.dispatch import ignores_dask_masks, like
 from coterie.array._core.expressions import Memory, last_operation
 from coterie.array._core.interface import SplitEvery
 from coterie.array._core.types import ArrayLike, Casting, DType, DTypeLike, NDArray, Shape
@@ -29,6 +28,7 @@ from coterie.array._routines import windows
 from coterie.array._routines.arguments import as_tuple, axis_of, check_split
 from coterie.array._routines.blocks import lengths_of
 from coterie.array._routines.elementwise import apply, asarray, chunks_of, shape_of
+from coterie.array._runtime.dispatch import ignores_dask_masks, like
 
 __all__ = ["dot", "einsum", "matmul", "outer", "tensordot", "vdot"]
 

@@ -17,7 +17,6 @@ import numpy as np
 from coterie.array._core import calls, chunking
 from coterie.array._core.base import Array, from_node, is_same, is_unresolved, known_shape, state_of
 from coterie.array._core.calls import node
-from coterie.array._core.dispatch import dispatch, fills_dask_masks, ignores_unit
 from coterie.array._core.expressions import Region
 from coterie.array._core.interface import Options, Out, SplitEvery
 from coterie.array._core.masks import is_masked, unmasked
@@ -30,6 +29,7 @@ from coterie.array._routines import arguments, blocks, creation, elementwise, ma
 from coterie.array._routines.arguments import axes_of, check_split, key_along, write
 from coterie.array._routines.elementwise import asarray, astype
 from coterie.array._routines.windows import reduced_windows
+from coterie.array._runtime.dispatch import dispatch, fills_dask_masks, ignores_unit
 
 __all__ = [
     "all", "any", "argmax", "argmin", "average", "count_nonzero", "cumprod", "cumsum", "max", "mean", "min",

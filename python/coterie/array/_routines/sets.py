@@ -10,9 +10,8 @@ from typing import Any, Literal, overload
 
 import numpy as np
 
-from coterie.array._core import calls, running
+from coterie.array._core import calls
 from coterie.array._core.base import Array
-from coterie.array._core.dispatch import ignores_dask_masks, like
 from coterie.array._core.memory import from_numpy
 from coterie.array._core.resolver import Resolver, Unresolved
 from coterie.array._core.types import ArrayLike, NDArray
@@ -22,6 +21,8 @@ from coterie.array._routines.arguments import axes_of
 from coterie.array._routines.differences import diff
 from coterie.array._routines.elementwise import apply, asarray, mapped
 from coterie.array._routines.shapes import concatenate
+from coterie.array._runtime import running
+from coterie.array._runtime.dispatch import ignores_dask_masks, like
 
 __all__ = ["digitize", "isin", "searchsorted", "union1d", "unique"]
 

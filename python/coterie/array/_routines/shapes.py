@@ -15,7 +15,6 @@ from coterie._coterie import ArrayNode
 from coterie.array._core import calls, chunking, result_chunks
 from coterie.array._core.base import Array, from_node, is_unresolved, known_shape, try_counting
 from coterie.array._core.calls import node
-from coterie.array._core.dispatch import dispatch, like
 from coterie.array._core.expressions import Region
 from coterie.array._core.types import (
     ArrayLike,
@@ -34,6 +33,7 @@ from coterie.array._core.types import (
 from coterie.array._routines import elementwise
 from coterie.array._routines.arguments import as_shape, as_tuple, axes_of, axis_of, key_along
 from coterie.array._routines.elementwise import asarray, astype
+from coterie.array._runtime.dispatch import dispatch, like
 
 __all__ = [
     "append", "atleast_1d", "atleast_2d", "atleast_3d", "block", "broadcast_arrays", "broadcast_to",

@@ -10,11 +10,11 @@ import numpy as np
 
 from coterie._base.borrowed import dask as borrowed_dask
 from coterie._base.borrowed.xarray import LABELED_ARRAYS
-from coterie.array._core import recording
 from coterie.array._core.base import Array, arrays_in
-from coterie.array._core.foreign import admit, admit_all, is_dask_array, is_delayed
 from coterie.array._core.interface import Operand
 from coterie.array._core.validation import has_unit, is_from
+from coterie.array._runtime import recording
+from coterie.array._runtime.foreign import admit, admit_all, is_dask_array, is_delayed
 
 __all__ = [
     "Ufunc", "abs", "absolute", "add", "arccos", "arccosh", "arcsin", "arcsinh", "arctan", "arctan2",

@@ -17,12 +17,12 @@ import numpy as np
 
 from coterie.array._core import chunking, result_chunks
 from coterie.array._core.base import Array, known_shape, state_of, with_chunks
-from coterie.array._core.dispatch import ignores_dask_masks, like
 from coterie.array._core.types import ArrayLike, Axes, ShapeLike
 from coterie.array._routines import creation
 from coterie.array._routines.arguments import as_tuple, axis_of
 from coterie.array._routines.elementwise import asarray
 from coterie.array._routines.windows import views
+from coterie.array._runtime.dispatch import ignores_dask_masks, like
 
 __all__ = ["sliding_window_view"]
 

@@ -32,9 +32,9 @@ from typing import Any
 import numpy as np
 
 from coterie.array._core.base import Array as _Array
-from coterie.array._core.running import persist as _persist
 from coterie.array._core.types import ArrayLike, DTypeLike
 from coterie.array._routines import array_api, creation, elementwise, indexing, shapes
+from coterie.array._runtime.running import persist as _persist
 from coterie.array.standard import linalg as linalg
 
 __all__ = [

@@ -19,7 +19,6 @@ from typing import Any
 import numpy as np
 
 from coterie._base.borrowed import dask as borrowed_dask
-from coterie._base.exports import import_on_use
 from coterie._coterie import ArrayNode
 from coterie._distributed.scope import is_future, is_instance
 from coterie.array._core import adapters, calls
@@ -33,12 +32,6 @@ from coterie.array._core.unresolved import resolved_inputs, steps_of
 from coterie.array._core.validation import check_plain, is_from
 from coterie.array._sources import stored
 from coterie.array._sources.reading import from_source, is_source
-
-# Lazy arrays that earlier releases have pickled expect these names in this module.
-__getattr__ = import_on_use(
-    __name__,
-    dict.fromkeys(("_Blocks", "_as_block", "_checked", "_still_unmasked"), "coterie.array._dask.inputs"),
-)
 
 _FAMILIAR = frozenset({np.ndarray, int, float, complex, bool, str, slice, type(None), list, tuple, dict})
 

@@ -10,9 +10,10 @@ from typing import Any, TypeVar, cast
 
 import numpy as np
 
-from coterie.array._core import adapters, foreign
+from coterie.array._core import adapters
 from coterie.array._core.base import SCALARS, Array, is_called_by_program, state_of
 from coterie.array._core.types import Function
+from coterie.array._runtime import foreign
 
 _F = TypeVar("_F", bound=Function)
 

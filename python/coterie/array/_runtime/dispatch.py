@@ -20,13 +20,13 @@ import numpy as np
 
 from coterie.array._core import adapters
 from coterie.array._core.base import arrays_in, is_unresolved, map_arrays
-from coterie.array._core.foreign import admit_all, may_have_mask
-from coterie.array._core.inference import call_on_ones, describe
 from coterie.array._core.masks import is_masked, refuse_mask
 from coterie.array._core.selection import before_selection
 from coterie.array._core.types import Function
 from coterie.array._core.unresolved import AwaitsElements, AwaitsLengths
 from coterie.array._core.validation import has_unit
+from coterie.array._runtime.foreign import admit_all, may_have_mask
+from coterie.array._runtime.inference import call_on_ones, describe
 
 _F = TypeVar("_F", bound=Function)
 

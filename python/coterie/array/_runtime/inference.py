@@ -13,11 +13,11 @@ from typing import Any
 import numpy as np
 
 from coterie._coterie import ArrayNode
-from coterie.array._core import running
 from coterie.array._core.base import Array, arrays_in, from_node, is_unresolved, map_arrays
 from coterie.array._core.resolver import Unresolved
 from coterie.array._core.types import DType, Function
 from coterie.array._core.unresolved import Part, promise
+from coterie.array._runtime import running
 
 # Trial values for an unknown length. Length 0 reveals that the length of `x[:10]` depends on the length of
 # `x`, and length 1 reveals the same for `x[-9:9]`. Length 1 also broadcasts against any other length. The

@@ -13,22 +13,14 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from coterie._base.contexts import contextmanager
+from coterie._base.former import keep_pickled_paths
 from coterie._base.sizes import parse_bytes
 from coterie._base.warning import warn_caller
 from coterie._coterie import ArrayBlock, ArrayNode, array_compute
 from coterie._distributed import choice
 from coterie._pool import progress as bars
 from coterie._pool.progress import Watcher
-from coterie.array._core import (
-    adapters,
-    calls,
-    containers,
-    default_engines,
-    foreign,
-    misfits,
-    sharing,
-    spilling,
-)
+from coterie.array._core import adapters, calls, default_engines, misfits, sharing, spilling
 from coterie.array._core.base import (
     Array,
     arrays_in,
@@ -50,6 +42,7 @@ from coterie.array._core.threads import inside, refuse_in_trace, this_thread
 from coterie.array._core.types import NDArray
 from coterie.array._core.unresolved import AwaitsBlocks, promise, resolved_inputs
 from coterie.array._core.windows import with_window_blocks
+from coterie.array._runtime import containers, foreign
 from coterie.array._sources.selected_reads import narrow_reads
 from coterie.exceptions import ConfigError
 
@@ -522,3 +515,6 @@ def _warn_of_pull(context: ComputeContext, arrays: Sequence[Array], reason: str)
         from coterie.array._distributed import running as cluster  # only clusters need it
 
         cluster.warn_of_pull(sum(array.nbytes for array in arrays), reason, context.cluster)
+
+
+keep_pickled_paths(__name__)

@@ -11,10 +11,11 @@ import numpy as np
 
 from coterie._base.borrowed import dask as borrowed_dask, xarray as borrowed_xarray
 from coterie._distributed.scope import is_instance
-from coterie.array._core import adapters, foreign
+from coterie.array._core import adapters
 from coterie.array._core.base import Array, map_arrays
 from coterie.array._core.context import ComputeContext
 from coterie.array._core.validation import is_from
+from coterie.array._runtime import foreign
 
 _Change = Callable[[list[Any]], Sequence[object]]
 
