@@ -538,7 +538,7 @@ class Array(BaseArray):
         return self.copy()
 
     def __reduce__(self) -> str | tuple[object, ...]:
-        from coterie.array._io import pickling  # it loads the pool
+        from coterie.array._distributed import pickling  # it loads the pool
 
         if (stand_in := dask.stand_in(self)) is not None:
             return stand_in.__reduce__()

@@ -26,6 +26,7 @@ RECORDED_PATHS = (RECORDED / "pickled-paths.txt").read_text().split()
 LATER_NAMES = {
     "_core.running": "engine_for",
     "_core.windows": "WindowFunction",
+    "_io.pickling": "_node",
     "_routines.histograms": "_Counts",
     "_routines.order_statistics": "_of_lines",
     "_routines.outputs": "Output _call_and_box _call_and_pack _unbox _unpack",

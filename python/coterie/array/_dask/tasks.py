@@ -292,7 +292,7 @@ class _LocalTask:
         return list(map(token, self._arrays)), self._part
 
     def __reduce__(self) -> tuple[object, ...]:
-        from coterie.array._io import pickling  # it loads the pool
+        from coterie.array._distributed import pickling  # it loads the pool
 
         # Send the expressions if a worker can compute them. Otherwise compute the elements here, and send those.
         if (
