@@ -50,9 +50,9 @@ class NoDefault(_Manager):
 
 @functools.cache
 def _real_manager() -> object:
-    from coterie.array._interop import xarray
+    from coterie.array import _chunk_manager
 
-    return xarray.ChunkManager()
+    return _chunk_manager.ChunkManager()
 
 
 @functools.cache

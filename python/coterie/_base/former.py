@@ -25,6 +25,7 @@ PICKLED_PATHS = {
     "array._core.running:compute engine_for persist": "array._runtime.running",
     "array._core.sources:declared exact fitting": "array._core.validation",
     "array._interop.dask:array_expr_enabled from_dask from_delayed": "array._dask.collection",
+    "array._interop.xarray:_fitted _map_blocks": "array._chunk_manager",
     "array._io.pickling:_node _nodes": "array._distributed.pickling",
     "ring:_restore": "ring._ring",
 }
@@ -95,9 +96,10 @@ _MOVED_MODULES = {
     "array._core.sources": ("array._sources.readers",),
     "array._interop.dask_tasks": ("array._dask.tasks",),
     "array._interop.lazy_writes": ("array._dask.lazy_writes",),
+    "array._interop.xarray": ("array._chunk_manager",),
     **_moved("array._io", "array._distributed", "pickling"),
     "array._standard": ("array._routines.array_api",),
-    "array._xarray": ("array._interop.xarray",),
+    "array._xarray": ("array._chunk_manager",),
     **{f"array._{name}": ("array",) for name in ("files", "running", "statistics", "storing")},
     **{
         f"array._{name}": (f"array._routines.{name}", "array")

@@ -17,7 +17,8 @@ import pytest
 import xarray as xr
 
 import coterie.array as da
-from coterie.array._interop import xarray as manager, xarray_hooks
+from coterie.array import _chunk_manager as manager
+from coterie.array._interop import xarray_hooks
 from coterie.array._runtime import running
 from support.arrays.xarray_samples import chunked, computed_too_early, holds, weather
 

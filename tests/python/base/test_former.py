@@ -22,10 +22,11 @@ from support.serialization import pickle_samples as samples
 
 RECORDED = Path(__file__).parents[2] / "data" / "release-0.6.0"
 RECORDED_PATHS = (RECORDED / "pickled-paths.txt").read_text().split()
-#: The private names that later releases have added to the pickles of lazy arrays, by module.
+#: The private names in the pickles of lazy arrays that the record of 0.6.0 lacks, by module.
 LATER_NAMES = {
     "_core.running": "engine_for",
     "_core.windows": "WindowFunction",
+    "_interop.xarray": "_map_blocks",
     "_io.pickling": "_node",
     "_routines.histograms": "_Counts",
     "_routines.order_statistics": "_of_lines",

@@ -9,7 +9,7 @@ import pandas as pd
 import xarray as xr
 from xarray.namedarray.parallelcompat import list_chunkmanagers
 
-from coterie.array._interop.xarray import ChunkManager
+from coterie.array._chunk_manager import ChunkManager
 
 # An installed package has an entry point for it.
 list_chunkmanagers().setdefault("coterie", ChunkManager())
