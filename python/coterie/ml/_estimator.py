@@ -342,7 +342,7 @@ def _blockwise(method: _Method) -> _Method:
         # pool the default, because the pool may be closed before the result is computed.
         is_cluster = self.engine is not None and not isinstance(self.engine, Pool)
         if is_cluster and not is_unresolved(result):
-            function_of(result).home = DefaultEngine(self.engine)
+            function_of(result).default_engine = DefaultEngine(self.engine)
         return result
 
     return call

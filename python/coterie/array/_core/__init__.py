@@ -6,7 +6,6 @@ It reaches Dask through `adapters`.
 Terms
 -----
 - To *admit* another library's lazy or stored array is to convert it to one of ours; see `foreign`.
-- The *home* of a block function is its `DefaultEngine`: where it runs unless the caller passes ``engine=``.
 - A *misfit* is a block from a user's function whose shape differs from the declared chunks; see `misfits`.
 - A *promise* is an array that the array engine cannot represent yet, as when its lengths are unknown; see `unresolved`.
 

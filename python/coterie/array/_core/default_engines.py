@@ -26,7 +26,7 @@ class DefaultEngine:
         alive.add(self)
 
     def __reduce__(self) -> tuple[object, ...]:
-        return type(None), ()  # unpickles as None, because a worker has no use for a home
+        return type(None), ()  # unpickles as None, because a worker needs no default engine
 
 
 @dataclass(eq=False)

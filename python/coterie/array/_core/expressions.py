@@ -63,7 +63,7 @@ class BlockFunction:
     #: The delayed objects among the function's arguments, as `_dask.graphs.Argument`.
     delayed: Sequence[Any] = ()
     #: The default cluster for computing the function's result.
-    home: DefaultEngine | None = None
+    default_engine: DefaultEngine | None = None
     #: Set only if the function reads from an object store or a web server. The engine tests whether this attribute
     #: exists, and then uses more threads.
     is_remote: bool

@@ -89,8 +89,8 @@ class WithBackup(BlockFunction):
         self._read_backup = read_backup
 
     @property
-    def home(self) -> DefaultEngine | None:  # type: ignore[override]
-        return None if self._backup.is_needed else self._remote.home
+    def default_engine(self) -> DefaultEngine | None:  # type: ignore[override]
+        return None if self._backup.is_needed else self._remote.default_engine
 
     @property
     def stays_here(self) -> bool:  # type: ignore[override]

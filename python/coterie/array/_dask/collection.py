@@ -184,7 +184,7 @@ def stand_in(x: Array) -> object:
     """
     return (
         _of_tasks(x)
-        if any(home.engine.is_submitting() for home in dask_tasks.persisted_inputs([x]))
+        if any(default.engine.is_submitting() for default in dask_tasks.persisted_inputs([x]))
         else None
     )
 

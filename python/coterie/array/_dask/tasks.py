@@ -234,29 +234,31 @@ def plan(arrays: Sequence[Array], *, may_write: bool = False) -> dict[Hashable, 
     return cluster.chunk_tasks(list(map(calls.node, arrays)), layouts, may_write=may_write)
 
 
-def _is_on_dask(home: Persisted) -> bool:
-    return is_instance(home.engine, "coterie._distributed.dask.DaskCluster")
+def _is_on_dask(persisted: Persisted) -> bool:
+    return is_instance(persisted.engine, "coterie._distributed.dask.DaskCluster")
 
 
 def persisted_inputs(arrays: Sequence[Array]) -> list[Persisted]:
     """Return the inputs of arrays that are persisted on a cluster."""
-    return [home for home in running.default_engines_of(arrays) if isinstance(home, Persisted)]
+    return [one for one in running.default_engines_of(arrays) if isinstance(one, Persisted)]
 
 
-def _futures(home: Persisted) -> Sequence[Future]:
+def _futures(persisted: Persisted) -> Sequence[Future]:
     """Return the futures that hold a persisted input. Dask's client waits for them, and keeps them when publishing."""
-    references: list[Any] = [getattr(piece, "reference", None) for piece in home.pieces.values()]
-    return home.futures or [one for one in references if is_future(one) and one.client is default_client()]
+    references: list[Any] = [getattr(piece, "reference", None) for piece in persisted.pieces.values()]
+    return persisted.futures or [
+        one for one in references if is_future(one) and one.client is default_client()
+    ]
 
 
 def futures_in(arrays: Sequence[Array]) -> dict[Hashable, object]:
     """Return the futures that hold the persisted inputs of arrays, by their keys."""
-    return {one.key: one for home in persisted_inputs(arrays) for one in _futures(home)}
+    return {one.key: one for persisted in persisted_inputs(arrays) for one in _futures(persisted)}
 
 
 def is_with_default_client(x: Array) -> bool:
     """Whether an array has persisted inputs, all of which are on the cluster of Dask's default client."""
-    addresses = {home.engine.address for home in persisted_inputs([x])}
+    addresses = {persisted.engine.address for persisted in persisted_inputs([x])}
     return len(addresses) == 1 and has_default_client(*addresses)
 
 

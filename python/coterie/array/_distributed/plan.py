@@ -84,7 +84,7 @@ class Plan:
                 continue
             requests = _joined(step, self._requests.pop(step))
             match step.operation:
-                case Call(function=BlockFunction(home=Persisted() as persisted)):
+                case Call(function=BlockFunction(default_engine=Persisted() as persisted)):
                     self._read_persisted(step, persisted, requests)
                 case Call(function=BlockFunction(ranks=Ranks() as ranks, has_passes=True)):
                     self._rank(step, ranks, step.inputs[0].inputs[0], requests)

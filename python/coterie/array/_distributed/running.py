@@ -62,15 +62,15 @@ def _persisted(
 ) -> ArrayNode:
     """Return an expression that reads pieces held by a cluster. Computing it locally fetches the pieces."""
     positions = product(*(range(len(cuts) - 1) for cuts in grid))
-    home = Persisted(engine, dict(zip(positions, sources, strict=True)), futures)
-    function = BlockFunction(functools.partial(_fetch_region, home, grid, dtype))
-    function.home = home
+    persisted = Persisted(engine, dict(zip(positions, sources, strict=True)), futures)
+    function = BlockFunction(functools.partial(_fetch_region, persisted, grid, dtype))
+    function.default_engine = persisted
     shape = [cuts[-1] for cuts in grid]
     return ArrayNode.call(function, "persisted", [], shape, dtype, grid, elastic=True, borrows=True)
 
 
 def _fetch_region(
-    home: Persisted, grid: steps.Grid, dtype: str, _block: Block, region: Region, _inputs: object
+    persisted: Persisted, grid: steps.Grid, dtype: str, _block: Block, region: Region, _inputs: object
 ) -> NDArray:
     wanted = tuple(range(*ends) for ends in region)
     result = np.empty(ix.lengths(wanted), dtype)
@@ -78,8 +78,8 @@ def _fetch_region(
         box = steps.box_at(grid, position)
         axes = zip(box, region, strict=True)
         both = tuple(range(max(held.start, start), min(held.stop, end)) for held, (start, end) in axes)
-        part = Task("split", programs.part, home.pieces[position], 0, ix.within(box, both))
-        ix.take(result, ix.within(wanted, both))[...] = home.engine.run([part])[0][0]
+        part = Task("split", programs.part, persisted.pieces[position], 0, ix.within(box, both))
+        ix.take(result, ix.within(wanted, both))[...] = persisted.engine.run([part])[0][0]
     return result
 
 

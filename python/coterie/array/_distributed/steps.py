@@ -241,7 +241,9 @@ class Steps:
         if isinstance(operation, Call) and step.is_source:
             step.stored = step.work
             step.grid = [sorted(set(cuts)) for cuts in operation.cuts]
-            if not isinstance(operation.function.home, Persisted):  # persisted pieces stay as they are
+            if not isinstance(
+                operation.function.default_engine, Persisted
+            ):  # persisted pieces stay as they are
                 step.grid = _fitted(step.grid, operation.cuts, self.pieces(step.work), 1)
             return
         if isinstance(operation, Memory):

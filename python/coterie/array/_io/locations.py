@@ -84,11 +84,11 @@ def refuse_to_replace(
     path within the store.
     """
     # `client.persist` returns at once, so the workers may still be reading the source of a persisted input.
-    for home in default_engines_of(_own_arrays(x)):
-        if isinstance(home, Persisted) and home.futures:
+    for default in default_engines_of(_own_arrays(x)):
+        if isinstance(default, Persisted) and default.futures:
             import distributed
 
-            distributed.wait(home.futures)
+            distributed.wait(default.futures)
     if store is None:
         return
     read = [location for source in _sources(x) if (location := _located(unwrapped(source))[0])]

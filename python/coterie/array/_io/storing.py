@@ -128,7 +128,7 @@ def store(
     # If the write is lazy, it will run on the cluster that is given in `settings`.
     is_named = settings.get("engine") is not None or settings.get("scheduler") is not None
     cluster = running.cluster_for([], settings) if is_named and not compute else None
-    home = None if cluster is None else DefaultEngine(cluster)
+    default_engine = None if cluster is None else DefaultEngine(cluster)
 
     def writing(arrays: Sequence[Array]) -> tuple[Array, ...]:
         reads = return_stored and not compute
@@ -139,7 +139,9 @@ def store(
             _Writer(target, held, part, reads, shares=not is_alone and _cuts_a_chunk(target, part))
             for target, part in zip(targets, parts, strict=True)
         )
-        return tuple(one.writing(array, stays_here, home) for one, array in zip(writers, arrays, strict=True))
+        return tuple(
+            one.writing(array, stays_here, default_engine) for one, array in zip(writers, arrays, strict=True)
+        )
 
     def in_two_steps() -> tuple[object, ...]:
         kept = running.load(copies, "the array is written over its own source", **settings)
@@ -346,7 +348,7 @@ class _Writer:
     def __reduce__(self) -> tuple[object, ...]:
         return _Writer, (Portable(self.target), Portable(self.lock), self.region, self.reads, self.shares)
 
-    def writing(self, source: Array, stays_here: bool, home: DefaultEngine | None) -> Array:
+    def writing(self, source: Array, stays_here: bool, default_engine: DefaultEngine | None) -> Array:
         """Return an array that writes `source` when it is computed."""
         target = self.target
         # A netCDF variable stores masked elements as its own missing value. Refuse any other target that does
@@ -362,7 +364,14 @@ class _Writer:
         # Write from this process unless all processes share the target. A worker would only write to its own copy.
         stays_here = stays_here or self.shares or not is_shared_store(target)
         return call_blocks(
-            write, "store", [(source, letters)], letters, chunks, dtype, stays_here=stays_here, home=home
+            write,
+            "store",
+            [(source, letters)],
+            letters,
+            chunks,
+            dtype,
+            stays_here=stays_here,
+            home=default_engine,
         )
 
     @functools.cached_property

@@ -256,8 +256,8 @@ def call_blocks(
 
     The arguments without letters and the `kwargs` are passed unchanged to each call. Arrays in them are passed whole,
     as NumPy arrays. If `function` only calls a user's function, pass that as `traced`: it may become a loop of the
-    engine. For `is_users`, `stays_here` and `home`, see `BlockFunction`. In a call that xarray has made, a lossless
-    conversion to `dtype` does not warn.
+    engine. For `is_users` and `stays_here`, see `BlockFunction`. `home` is its `default_engine`, under the name that
+    pickles of lazy arrays use. In a call that xarray has made, a lossless conversion to `dtype` does not warn.
     """
     is_xarrays = is_xarrays or this_thread.serves_xarray
     chunked = [(array, letters) for array, letters in pairs if letters is not None]
@@ -327,7 +327,7 @@ def call_blocks(
     # function may borrow that memory, because `Traced` copies the blocks itself if it falls back to a real call.
     cuts = [chunking.cuts(parts) for parts in chunks]
     adapted.stays_here = stays_here
-    adapted.home = home
+    adapted.default_engine = home
     adapted.delayed = delayed
     adapted.is_users = is_users
     inputs = list(zip(nodes, spans, strict=True))

@@ -272,9 +272,9 @@ def _new_context(
 
 def _following(context: ComputeContext, arrays: Sequence[object]) -> ComputeContext:
     """Return the context for a step. If the request has left the engine open, it is that of the step's inputs."""
-    if context.engine is not None or context.is_pinned or (home := _default_engine_of(arrays)) is None:
+    if context.engine is not None or context.is_pinned or (engine := _default_engine_of(arrays)) is None:
         return context
-    return replace(context, engine=choice.opened(home))
+    return replace(context, engine=choice.opened(engine))
 
 
 def engine_for(arrays: Sequence[object], engine: object = None) -> Engine | None:
@@ -294,11 +294,13 @@ def default_engines_of(arrays: Iterable[object]) -> list[default_engines.Default
     # `AwaitsBlocks` chooses its own engine, after its inputs are resolved.
     inputs = [resolved_inputs(array, (AwaitsBlocks,)) for array in arrays if isinstance(array, Array)]
     nodes = map(node, itertools.chain.from_iterable(inputs))
-    return [one.home for one in functions_in(operations_of(*nodes)) if one.home is not None]
+    return [
+        one.default_engine for one in functions_in(operations_of(*nodes)) if one.default_engine is not None
+    ]
 
 
 def _default_engine_of(arrays: Sequence[object]) -> object:
-    return next((home.engine for home in default_engines_of(arrays)), None)
+    return next((default.engine for default in default_engines_of(arrays)), None)
 
 
 @contextmanager
