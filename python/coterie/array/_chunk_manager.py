@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import functools
 import importlib.util
-import warnings
 from collections.abc import Callable
 from types import ModuleType
 from typing import Any, TypeVar
@@ -19,6 +18,7 @@ from xarray.namedarray.parallelcompat import ChunkManagerEntrypoint
 import coterie.array as da
 from coterie._base.borrowed import xarray as borrowed_xarray
 from coterie._base.former import keep_pickled_paths
+from coterie._base.warning import warn_caller
 from coterie.array import core
 from coterie.array._core import calls, chunking, memory
 from coterie.array._core.threads import inside
@@ -110,11 +110,11 @@ def _fitted(fit_line: Callable[..., object], lines: NDArray, terms: NDArray, rco
 @functools.cache
 def _warn_without_dask() -> None:
     if importlib.util.find_spec("dask") is None:
-        warnings.warn(
+        warn_caller(
             "Dask is not installed, and xarray tests for lazy arrays through it. Without it, xarray.map_blocks calls "
             "its function once for the whole object, and ffill, polyfit, .dt and rolling with Bottleneck load whole "
             "variables. To prevent that: pip install 'dask[array]'",
-            stacklevel=2,
+            UserWarning,
         )
 
 

@@ -11,13 +11,13 @@ from __future__ import annotations
 
 import functools
 import graphlib
-import warnings
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 
+from coterie._base.warning import warn_caller
 from coterie.array._core.base import Array, arrays_in, map_arrays, state_of
 from coterie.array._core.types import Function
 from coterie.array._core.validation import MisdeclaredError
@@ -126,7 +126,7 @@ def _sort_calls(last: _Call) -> list[_Call]:
 def _load_inputs(calls: list[_Call]) -> dict[str, Any]:
     """Compute the Dask inputs of calls together, and return Dask arrays of their elements by name."""
     message = "a Dask array has another dtype or shape than it declares, so it is loaded; correct its dtype= or chunks="
-    warnings.warn(message, RuntimeWarning, stacklevel=5)
+    warn_caller(message)
     import dask.array
 
     inputs = {x.name: x for call in calls for x in _find(call.arguments, foreign.is_dask_array)}

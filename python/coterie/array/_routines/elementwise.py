@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import math
 import operator
-import warnings
 from collections.abc import Callable, Iterable, Sequence
 from copy import deepcopy
 from datetime import date, timedelta
@@ -13,6 +12,7 @@ from typing import Any, overload
 
 import numpy as np
 
+from coterie._base.warning import warn_caller
 from coterie._coterie import ArrayNode
 from coterie.array._core import calls, chunking, result_chunks
 from coterie.array._core.base import Array, from_node, is_unresolved
@@ -126,7 +126,7 @@ def apply(ufunc: np.ufunc, *operands: Any) -> Any:
             message = (
                 "bytes never equal strings; convert the bytes with x.astype(str) before you compare them"
             )
-            warnings.warn(message, RuntimeWarning, stacklevel=4)
+            warn_caller(message)
         compare = operator.eq if ufunc is np.equal else operator.ne
         return mapped(compare, compare.__name__, list(map(asarray, operands)), bool)
     try:
