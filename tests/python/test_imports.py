@@ -19,22 +19,22 @@ MODULES = {
 NAMES = {*MODULES, "coterie._coterie"}
 
 
-def imported(node: ast.AST) -> Iterator[str]:
-    """The modules of the package that code imports when it is loaded."""
+def imported(node: ast.AST, *, in_functions: bool = False) -> Iterator[str]:
+    """The modules of the package that code imports when it is loaded, and optionally when its functions run."""
     match node:
         case ast.Import(names):
             yield from (alias.name for alias in names if alias.name in NAMES)
         case ast.ImportFrom(module=str(home), names=names) if home in NAMES:
             for alias in names:
                 yield f"{home}.{alias.name}" if f"{home}.{alias.name}" in NAMES else home
-        case ast.FunctionDef() | ast.AsyncFunctionDef():
+        case ast.FunctionDef() | ast.AsyncFunctionDef() if not in_functions:
             pass
         case ast.If(test=ast.Name("TYPE_CHECKING"), orelse=statements):
             for statement in statements:
-                yield from imported(statement)
+                yield from imported(statement, in_functions=in_functions)
         case _:
             for child in ast.iter_child_nodes(node):
-                yield from imported(child)
+                yield from imported(child, in_functions=in_functions)
 
 
 def parse_modules() -> Iterator[tuple[str, ast.Module]]:
@@ -87,9 +87,10 @@ def test_no_module_imports_the_package_itself(imports) -> None:
     assert not [module for module, others in imports.items() if "coterie" in others]
 
 
-def test_the_guard_sees_only_imports_at_module_level() -> None:
+def test_the_guard_sees_imports_in_functions_only_on_request() -> None:
     source = "if True:\n    from coterie.ring import Jump\ndef f():\n    import coterie.sim"
     assert list(imported(ast.parse(source))) == ["coterie.ring"]
+    assert list(imported(ast.parse(source), in_functions=True)) == ["coterie.ring", "coterie.sim"]
 
 
 def hidden_imports(tree: ast.Module) -> Iterator[str]:
@@ -118,13 +119,24 @@ def test_the_guard_sees_constant_names() -> None:
     assert list(hidden_imports(ast.parse(source))) == ["import_module(NAME)", "importlib.import_module('b')"]
 
 
-@pytest.mark.parametrize("package", ["_core", "_sources"])
-def test_the_core_of_arrays_never_imports_the_adapters_for_dask(package: str) -> None:
-    for path in (SOURCES / "array" / package).rglob("*.py"):
-        nodes = ast.walk(ast.parse(path.read_text("utf-8")))
-        statements = [node for node in nodes if isinstance(node, (ast.Import, ast.ImportFrom))]
-        entries = {entry_of(name, "coterie.array") for node in statements for name in imported(node)}
-        assert entries.isdisjoint({"_dask", "_interop"}), path
+def layer_of(module: str) -> str | None:
+    return "__init__" if module == "coterie.array" else entry_of(module, "coterie.array")
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_each_part_of_arrays_imports_only_those_that_follow_it_in_the_docstring() -> None:
+    trees = {name: ast.parse(path.read_text("utf-8")) for name, path in MODULES.items() if layer_of(name)}
+    drawing = ast.get_docstring(trees["coterie.array"]).split("::\n\n")[1].split("\n\n")[0]
+    layers = list(rows_of(drawing))
+    assert set(layers) == set(map(layer_of, trees))
+    upwards = [
+        f"{module} imports {other}"
+        for module, tree in trees.items()
+        for other in imported(tree, in_functions=True)
+        if layer_of(other) in layers[: layers.index(layer_of(module))]
+    ]
+    assert not upwards
 
 
 def test_named_settings_import_nothing_from_the_analyzer() -> None:

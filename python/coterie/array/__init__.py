@@ -9,6 +9,17 @@ This package needs NumPy 2, which the ``array`` extra installs. The manual's pag
 accuracy and how files are read. Its page on array compatibility lists the differences from NumPy and Dask, and the
 limits with xarray.
 
+Notes
+-----
+The source is layered. Each part imports only those that follow it, even inside a function::
+
+    _chunk_manager __init__ core _array _interop     xarray's entry, the class Array, its protocols
+    standard linalg fft image lib ma overlap         the public modules
+    random reductions stats utils
+    _io _dask _routines                              writing, the exchange with Dask, the functions
+    _runtime _distributed _sources                   computing here and on clusters, reading
+    _core                                            the state of an array, and its expression
+
 Examples
 --------
 The examples of all functions start with this import:

@@ -1,11 +1,10 @@
-"""The state of an array, and its computation.
+"""The state of an array, its expression, and the context in which it is computed.
 
-Of the other directories, this one imports only `_sources`, and `_distributed` once a cluster is used.
-It reaches Dask through `adapters`.
+It imports no other part of the package.
 
 Terms
 -----
-- To *admit* another library's lazy or stored array is to convert it to one of ours; see `foreign`.
+- To *admit* another library's lazy or stored array is to convert it to one of ours; see `_runtime.foreign`.
 - A *misfit* is a block from a user's function whose shape differs from the declared chunks; see `misfits`.
 - A *promise* is an array that the array engine cannot represent yet, as when its lengths are unknown; see `unresolved`.
 

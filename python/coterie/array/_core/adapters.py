@@ -1,4 +1,4 @@
-"""The one door from this directory to `_dask`, which registers its adapter here.
+"""The one door from the lower layers to `_dask`, whose adapter is registered here.
 
 The adapter is called only for one of Dask's objects: an array, a data frame, a delayed object, a future or an active
 progress bar. Dask's configuration applies to every request, so it is read here.

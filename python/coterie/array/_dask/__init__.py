@@ -1,6 +1,6 @@
 """The exchange with Dask. A reader who does not care about Dask can skip this directory.
 
-adapter                                   all that `_core` may call
+adapter                                   all that the lower layers may call
 inputs, graphs, backups, replay           Dask's objects as inputs of our arrays
 collection, disguise, tasks, requests     our arrays as inputs of Dask's graphs
 schedulers, progress                      the settings of Dask's schedulers, and its progress bars
@@ -12,5 +12,7 @@ from coterie._base.exports import import_on_use
 # Pickles of early releases expect these names in a module with the name of this package.
 __getattr__ = import_on_use(
     __name__,
-    dict.fromkeys(("PerformanceWarning", "array_expr_enabled", "from_dask", "from_delayed"), "coterie.array"),
+    dict.fromkeys(
+        ("PerformanceWarning", "array_expr_enabled", "from_dask", "from_delayed"), f"{__name__}.collection"
+    ),
 )

@@ -1,4 +1,4 @@
-"""The adapter through which `_core` works with Dask's objects."""
+"""The adapter through which the lower layers work with Dask's objects."""
 
 from __future__ import annotations
 
