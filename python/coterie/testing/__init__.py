@@ -28,8 +28,8 @@ from typing import TYPE_CHECKING
 from coterie._base.exports import import_on_use as _import_on_use
 
 if TYPE_CHECKING:
-    from coterie.testing._actors.plans import ActorFault
     from coterie.testing._actors.search import actors
+    from coterie.testing._actors.simulator.plans import ActorFault
     from coterie.testing._actors.world import Actor, ActorWorld
     from coterie.testing._runner import replay
     from coterie.testing._worlds import worlds
@@ -41,7 +41,7 @@ __getattr__ = _import_on_use(
     __name__,
     {
         "Actor": "coterie.testing._actors.world",
-        "ActorFault": "coterie.testing._actors.plans",
+        "ActorFault": "coterie.testing._actors.simulator.plans",
         "ActorWorld": "coterie.testing._actors.world",
         "actors": "coterie.testing._actors.search",
         "replay": "coterie.testing._runner",

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     import pytest
 
     from coterie.sim import Fault, Faults
-    from coterie.testing._actors.plans import ActorFault
+    from coterie.testing._actors.simulator.plans import ActorFault
 
 # The default time for shrinking a failure, in seconds.
 SHRINK = 30.0

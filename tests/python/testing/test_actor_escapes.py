@@ -12,7 +12,7 @@ import pytest
 import sqlalchemy
 
 from coterie.testing import actors
-from coterie.testing._actors.real_clocks import _has_clock_in_where
+from coterie.testing._actors.replacements.real_clocks import _has_clock_in_where
 from support.actors.simulation import calm, report_of, running
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")

@@ -85,7 +85,7 @@ def test_it_uses_the_simulation_and_keeps_nothing_of_it(module_with):
     assert module.connect is sys.modules["sqlite3"].connect
     assert issubclass(module.Mailbox, queue.SimpleQueue)
     assert type(module.jobs.mutex) is type(threading.Lock())
-    assert type(module.__loader__).__module__ != "coterie.testing._actors.imports"
+    assert type(module.__loader__).__module__ != "coterie.testing._actors.replacements.imports"
 
 
 def test_it_does_not_change_the_random_numbers_of_a_seed(module_with):

@@ -4,8 +4,8 @@ import time
 
 import pytest
 
-from coterie.testing._actors.playing import player_of
-from coterie.testing._actors.report import rows_of
+from coterie.testing._actors.reports.playing import player_of
+from coterie.testing._actors.reports.report import rows_of
 from support.actors.simulation import calm
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")

@@ -27,7 +27,7 @@ import coterie
 import coterie.aio
 from coterie.tasks import Tasks
 from coterie.testing import ActorFault, actors, replay
-from coterie.testing._actors import scheduler, watchdog
+from coterie.testing._actors.simulator import scheduler, watchdog
 from support.actors.simulation import calm, report_of, running
 from support.systems import IS_WINDOWS
 

@@ -7,9 +7,9 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
-from coterie.testing._actors.effects import Point, point_of
-from coterie.testing._actors.plans import FAULTS_MAX, USUAL_TTL, ActorFault, FaultKind, Step
-from coterie.testing._actors.simulation import current
+from coterie.testing._actors.instrumentation.effects import Point, point_of
+from coterie.testing._actors.simulator.plans import FAULTS_MAX, USUAL_TTL, ActorFault, FaultKind, Step
+from coterie.testing._actors.simulator.simulation import current
 
 # The most turns for which a switch holds a thread while others are busy.
 _HOLD_MAX = 20_000

@@ -20,24 +20,25 @@ from coterie._base.borrowed import stdlib
 from coterie._cluster.client.bases import ClientState
 from coterie.exceptions import ConfigError
 from coterie.testing import _options, _stores
-from coterie.testing._actors import fixtures, module_state, report, twins
-from coterie.testing._actors.bystanders import bystanders, has_real_portal
-from coterie.testing._actors.clients import ClientProcess, is_simulated
-from coterie.testing._actors.databases.resets import Resets
-from coterie.testing._actors.effects import Effects
-from coterie.testing._actors.escapes import Escapes
-from coterie.testing._actors.events import Site, origin, place_of, site_of
-from coterie.testing._actors.frameworks import Frameworks
-from coterie.testing._actors.imports import Imports
-from coterie.testing._actors.models import Models
-from coterie.testing._actors.objects import is_a, is_users
-from coterie.testing._actors.outside import Outside
-from coterie.testing._actors.patches import patched
-from coterie.testing._actors.plans import FixedPlan, Plan
-from coterie.testing._actors.scheduler import EPOCH, StuckError
-from coterie.testing._actors.simulation import FINISHES, Simulation, become, current, monitor
-from coterie.testing._actors.tracing import Packages, Tracer
-from coterie.testing._actors.watchdog import Watchdog
+from coterie.testing._actors.instrumentation.effects import Effects
+from coterie.testing._actors.instrumentation.tracing import Packages, Tracer
+from coterie.testing._actors.replacements import fixtures, module_state, twins
+from coterie.testing._actors.replacements.bystanders import bystanders, has_real_portal
+from coterie.testing._actors.replacements.clients import ClientProcess, is_simulated
+from coterie.testing._actors.replacements.databases.resets import Resets
+from coterie.testing._actors.replacements.escapes import Escapes
+from coterie.testing._actors.replacements.frameworks import Frameworks
+from coterie.testing._actors.replacements.imports import Imports
+from coterie.testing._actors.replacements.outside import Outside
+from coterie.testing._actors.replacements.patches import patched
+from coterie.testing._actors.reports import report
+from coterie.testing._actors.simulator.events import Site, origin, place_of, site_of
+from coterie.testing._actors.simulator.models import Models
+from coterie.testing._actors.simulator.objects import is_a, is_users
+from coterie.testing._actors.simulator.plans import FixedPlan, Plan
+from coterie.testing._actors.simulator.scheduler import EPOCH, StuckError
+from coterie.testing._actors.simulator.simulation import FINISHES, Simulation, become, current, monitor
+from coterie.testing._actors.simulator.watchdog import Watchdog
 from coterie.testing._actors.world import ActorWorld
 from coterie.testing._runner import Case, UnfitTestError, is_failure
 

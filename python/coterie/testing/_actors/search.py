@@ -17,19 +17,19 @@ from coterie._cluster.client.arguments import refused, seconds as checked_second
 from coterie.exceptions import ConfigError
 from coterie.sim._shrink import kind_of
 from coterie.testing import _options
-from coterie.testing._actors import report
-from coterie.testing._actors.causes import cause_of
-from coterie.testing._actors.databases.statements import keyword_of
-from coterie.testing._actors.effects import Effects
-from coterie.testing._actors.events import Site, place_of
 from coterie.testing._actors.exploration import CombinationPlan, Recording, Weights, leaders_of, trials_of
-from coterie.testing._actors.models import Models, is_model
-from coterie.testing._actors.outcomes import Successes
-from coterie.testing._actors.plans import KINDS, ActorFault, FaultKind, FixedPlan, Plan, RandomPlan
-from coterie.testing._actors.playing import player_of
+from coterie.testing._actors.instrumentation.effects import Effects
+from coterie.testing._actors.instrumentation.tracing import Packages
+from coterie.testing._actors.replacements.databases.statements import keyword_of
+from coterie.testing._actors.reports import report
+from coterie.testing._actors.reports.causes import cause_of
+from coterie.testing._actors.reports.playing import player_of
 from coterie.testing._actors.runs import Run, Runner
 from coterie.testing._actors.shrinking import Failed, Shrinker
-from coterie.testing._actors.tracing import Packages
+from coterie.testing._actors.simulator.events import Site, place_of
+from coterie.testing._actors.simulator.models import Models, is_model
+from coterie.testing._actors.simulator.outcomes import Successes
+from coterie.testing._actors.simulator.plans import KINDS, ActorFault, FaultKind, FixedPlan, Plan, RandomPlan
 from coterie.testing._runner import SHRINK, Case, decorator
 
 _Test = Callable[..., object]

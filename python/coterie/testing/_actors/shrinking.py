@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from coterie.testing._actors.plans import ActorFault
+from coterie.testing._actors.simulator.plans import ActorFault
 
 # About this many steps are spent on finding the place for one fault that replaces others.
 _REPLACEMENT_STEPS = 5000

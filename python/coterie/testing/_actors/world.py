@@ -19,13 +19,19 @@ from coterie._cluster.client.values import Key
 from coterie._cluster.connect import asynchronous, synchronous
 from coterie.exceptions import ConfigError, InvariantViolated
 from coterie.sim._world import problem_of
-from coterie.testing._actors.clients import ClientProcess, own_client
-from coterie.testing._actors.databases.resets import Resets
-from coterie.testing._actors.events import Effect, site_of
-from coterie.testing._actors.playing import player_of
-from coterie.testing._actors.report import rows_of
-from coterie.testing._actors.scheduler import NEVER, SECOND, Thread, nanoseconds
-from coterie.testing._actors.simulation import Simulation, current, make_interruptible, really, site_of_error
+from coterie.testing._actors.replacements.clients import ClientProcess, own_client
+from coterie.testing._actors.replacements.databases.resets import Resets
+from coterie.testing._actors.reports.playing import player_of
+from coterie.testing._actors.reports.report import rows_of
+from coterie.testing._actors.simulator.events import Effect, site_of
+from coterie.testing._actors.simulator.scheduler import NEVER, SECOND, Thread, nanoseconds
+from coterie.testing._actors.simulator.simulation import (
+    Simulation,
+    current,
+    make_interruptible,
+    really,
+    site_of_error,
+)
 
 if TYPE_CHECKING:
     from coterie._cluster.connect.synchronous import Client
