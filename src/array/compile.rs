@@ -8,8 +8,6 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::{mem, slice};
 
-use coterie_core::base::maps::LookupMap;
-
 use super::boxes::{BoxIndex, Cuts, Region, box_count, region, whole};
 use super::dtype::DType;
 use super::expression::{Expression, FinishedResults, Op, memory_of};
@@ -121,11 +119,11 @@ struct Compiler<'a> {
     /// The program that is being compiled.
     program: Program,
     /// The values already compiled into `program`. The axes keep the index tables that the keys refer to alive.
-    known: LookupMap<ValueKey, (usize, Vec<Axis>)>,
+    known: BTreeMap<ValueKey, (usize, Vec<Axis>)>,
     /// The call sites, which all programs of a [`ProgramPiece`] share.
     sites: Vec<CallSite>,
     /// Maps a call site's `ValueKey` and the bounds of its box to the site's index in `sites`.
-    known_sites: LookupMap<(ValueKey, Vec<[usize; 2]>), usize>,
+    known_sites: BTreeMap<(ValueKey, Vec<[usize; 2]>), usize>,
 }
 
 impl<'a> Compiler<'a> {
@@ -135,9 +133,9 @@ impl<'a> Compiler<'a> {
             done,
             arrays,
             program: Program::default(),
-            known: LookupMap::new(),
+            known: BTreeMap::new(),
             sites: Vec::new(),
-            known_sites: LookupMap::new(),
+            known_sites: BTreeMap::new(),
         }
     }
 

@@ -2,11 +2,11 @@
 
 use std::any::Any;
 use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::{mem, slice};
 
-use coterie_core::base::maps::{LookupMap, LookupSet};
 use coterie_core::base::random::Random;
 
 use super::boxes::{Bounds, Region, lengths};
@@ -389,12 +389,12 @@ impl ExpressionNode {
     /// Whether two expressions are the same node, or were built in the same way from the same inputs. False
     /// negatives are possible.
     pub fn is_same(self: &Arc<Self>, other: &Arc<Self>) -> bool {
-        self.is_same_as(other, &mut LookupSet::new())
+        self.is_same_as(other, &mut BTreeSet::new())
     }
 
     /// Implements `is_same`. A node may be the input of many others, so `known` records the pairs of nodes
     /// that were already compared, to avoid comparing them again.
-    fn is_same_as(self: &Arc<Self>, other: &Arc<Self>, known: &mut LookupSet<[*const Self; 2]>) -> bool {
+    fn is_same_as(self: &Arc<Self>, other: &Arc<Self>, known: &mut BTreeSet<[*const Self; 2]>) -> bool {
         // A pair that was seen before is equal, because the first difference would have ended the comparison.
         if Arc::ptr_eq(self, other) || !known.insert([Arc::as_ptr(self), Arc::as_ptr(other)]) {
             return true;
@@ -417,7 +417,7 @@ impl ExpressionNode {
 }
 
 /// The results of the expressions that have already been computed.
-pub(super) type FinishedResults = LookupMap<*const ExpressionNode, ElementMemory>;
+pub(super) type FinishedResults = BTreeMap<*const ExpressionNode, ElementMemory>;
 
 pub(super) fn memory_of(node: &Expression, done: &FinishedResults) -> Option<ElementMemory> {
     match &node.op {
@@ -442,7 +442,7 @@ fn before_reshape(inputs: &[Expression]) -> Option<Vec<Expression>> {
 }
 
 /// Caches the results of [`reshaped`], because the same node may be an input of many other nodes.
-type Reshapes = LookupMap<*const ExpressionNode, Option<Expression>>;
+type Reshapes = BTreeMap<*const ExpressionNode, Option<Expression>>;
 
 /// Reshapes `input` without copying it. Returns `None` if a copy is needed.
 fn reshaped(input: &Expression, shape: &[usize], known: &mut Reshapes) -> Option<Expression> {

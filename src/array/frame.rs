@@ -1,13 +1,12 @@
 //! Running a program tile by tile, in buffers that stay in the CPU's cache.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::ops::Range;
 use std::{mem, slice};
 
-use coterie_core::base::maps::SmallMap;
 use coterie_core::base::random::Random;
-use coterie_core::base::sort::sort_few_by_key;
 use smallvec::{SmallVec, smallvec};
 
 use super::boxes::{Bounds, whole};
@@ -121,7 +120,7 @@ pub(super) struct TileProgram<'a> {
     values: Vec<Operand>,
     /// For each input that is an assembled array, one program per part, created when a tile first overlaps the part.
     /// A nested program is the only part of its input.
-    parts: Vec<SmallMap<usize, Self>>,
+    parts: Vec<BTreeMap<usize, Self>>,
     /// For each result that is a scalar, a buffer filled with copies of the scalar.
     spread: Vec<Option<Buffer>>,
     /// For each input that repeats its rows, the offset and the shape of the tile that was loaded last.
@@ -168,7 +167,7 @@ impl<'a> TileProgram<'a> {
             loaded: program.leaves.iter().map(|leaf| leaf.repeats_rows().then(Default::default)).collect(),
             lookahead: Lookahead::new(program.leaves.len()),
             column: Tile { start: vec![0; program.within.len()], lengths: vec![1; program.within.len()] },
-            parts: program.leaves.iter().map(|_| SmallMap::new()).collect(),
+            parts: program.leaves.iter().map(|_| BTreeMap::new()).collect(),
             spread: program.results.iter().map(|_| None).collect(),
         })
     }
@@ -363,7 +362,7 @@ impl<'a> TileProgram<'a> {
             LeafSource::Random(law, seed) => generate(*law, seed, address, tile, unsafe { words(to, tile) }),
             LeafSource::Nested(program, loops) => {
                 let new = || Self::new(program).expect("no memory for the buffers of a tile");
-                self.parts[leaf].get_or_insert_with(0, new).reduce_rows(tile, loops, to);
+                self.parts[leaf].entry(0).or_insert_with(new).reduce_rows(tile, loops, to);
             }
             LeafSource::Parts(parts, index) => {
                 let range = |axis: usize| tile.start[axis]..tile.start[axis] + tile.lengths[axis];
@@ -378,7 +377,7 @@ impl<'a> TileProgram<'a> {
                         Self::with_capacity(&parts[number], self.capacity)
                             .expect("no memory for the buffers of a tile")
                     };
-                    let frame = frames.get_or_insert_with(number, new);
+                    let frame = frames.entry(number).or_insert_with(new);
                     frame.run(&inner, None, sites);
                     let elements = frame.result(0, inner.count());
                     let outer = dense_steps(&tile.lengths, size);
@@ -411,7 +410,7 @@ fn write_indices(address: &Address, tile: &Tile, output: &mut [u64]) {
 fn generate(law: Distribution, seed: &Random, address: &Address, tile: &Tile, output: &mut [u64]) {
     const LONG: usize = 32;
     let mut axes: Vec<usize> = (0..tile.lengths.len()).collect();
-    sort_few_by_key(&mut axes, |dim| (tile.lengths[*dim] > 1, Reverse(address.steps[*dim].unsigned_abs())));
+    axes.sort_by_key(|dim| (tile.lengths[*dim] > 1, Reverse(address.steps[*dim].unsigned_abs())));
     // Find the axes that make up runs of consecutive indices, and the strides of the tile in that order.
     let mut run = 1;
     let mut starts = tile.lengths.clone();

@@ -3,9 +3,8 @@
 
 #![forbid(unsafe_code)]
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
-
-use coterie_core::base::maps::LookupMap;
 
 use super::boxes::{Cuts, box_count};
 use super::expression::{Expression, ExpressionNode, FinishedResults, Op};
@@ -17,7 +16,7 @@ const SMALL: usize = 1 << 14;
 
 /// A cache of the grids of expressions.
 #[derive(Default)]
-pub(super) struct Grids(LookupMap<*const ExpressionNode, Option<Arc<Cuts>>>);
+pub(super) struct Grids(BTreeMap<*const ExpressionNode, Option<Arc<Cuts>>>);
 
 impl Grids {
     /// Returns the combined grid of `nodes`, or `None` if they read no chunks. All nodes must have the same shape.

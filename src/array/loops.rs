@@ -7,10 +7,9 @@
 
 #![forbid(unsafe_code)]
 
+use std::collections::BTreeMap;
 use std::slice;
 use std::sync::Arc;
-
-use coterie_core::base::maps::LookupMap;
 
 use super::boxes::{Bounds, Cuts, Region, box_count, lengths, region, whole};
 use super::chunks::area;
@@ -114,7 +113,7 @@ fn kinds(call: &Call, dim: usize) -> Vec<usize> {
 /// Caches each expression's cost, in operations per element. An expression that calls a function costs
 /// `usize::MAX`, because inlining must never repeat a call.
 #[derive(Default)]
-struct Costs(LookupMap<*const ExpressionNode, (usize, Expression)>);
+struct Costs(BTreeMap<*const ExpressionNode, (usize, Expression)>);
 
 impl Costs {
     fn of(&mut self, root: &Expression) -> usize {
@@ -151,7 +150,7 @@ struct Blocks<'a> {
     operations: usize,
     /// Caches the results of [`Self::joined`], keyed by its arguments. A key refers to index tables by
     /// address, so each entry also stores the axes, which keep those tables alive.
-    known: LookupMap<(ValueKey, Vec<usize>), (Expression, Vec<Axis>)>,
+    known: BTreeMap<(ValueKey, Vec<usize>), (Expression, Vec<Axis>)>,
 }
 
 impl<'a> Blocks<'a> {
@@ -165,7 +164,7 @@ impl<'a> Blocks<'a> {
         let inputs = inputs.into_iter().zip(needed).collect();
         let reads = vec![0; node.inputs.len()];
         let kind =
-            Self { node, first, repeats, result, inputs, reads, operations: 0, known: LookupMap::new() };
+            Self { node, first, repeats, result, inputs, reads, operations: 0, known: BTreeMap::new() };
         (kind.result.depth <= DEPTH).then_some(kind)
     }
 

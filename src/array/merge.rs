@@ -7,12 +7,11 @@
 //! A task's cells wait while an earlier task of their *group* is unfinished. A group is the set of tasks that differ
 //! only along the reduced axes, and so have the same cells. [`Unmerged`] limits how many cells wait.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
-
-use coterie_core::base::maps::LookupMap;
 
 use super::boxes::{Cuts, Region, box_count, coordinates, count, lengths, region};
 use super::dtype::DType;
@@ -49,7 +48,7 @@ struct Stripe {
     /// The position in the group of the task to merge next. A thread that merges has removed that task from `waiting`,
     /// and raises this number only afterwards, so no other thread finds work in this stripe meanwhile.
     next: usize,
-    waiting: LookupMap<usize, Arc<PartialResult>>,
+    waiting: BTreeMap<usize, Arc<PartialResult>>,
 }
 
 /// The cells of a finished task.

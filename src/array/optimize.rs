@@ -2,9 +2,8 @@
 
 #![forbid(unsafe_code)]
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
-
-use coterie_core::base::maps::{LookupMap, LookupSet};
 
 use super::kernel::{self, Fusible};
 use super::program::{Program, RowOperation, Step, TILE};
@@ -27,7 +26,7 @@ impl Program {
 
     /// Whether a loop would otherwise repeat its work for each element of a short row.
     fn computes_columns(&self) -> bool {
-        let mut is_constant = LookupMap::new();
+        let mut is_constant = BTreeMap::new();
         let mut is_computed = false;
         for step in &self.steps {
             match step {
@@ -49,8 +48,8 @@ impl Program {
 
     /// Finds the values that are computed only once for each row, and repeats them where a step needs whole rows.
     fn find_columns(&mut self) {
-        let mut constants = LookupSet::new();
-        let mut repeated = LookupMap::new();
+        let mut constants = BTreeSet::new();
+        let mut repeated = BTreeMap::new();
         for mut step in mem::take(&mut self.steps) {
             let is_column = match &mut step {
                 Step::Load { leaf, value } => {
@@ -81,11 +80,11 @@ impl Program {
     }
 
     /// Returns a value that has all elements of `of`. `repeated` holds the earlier results.
-    fn with_whole_rows(&mut self, of: usize, repeated: &mut LookupMap<usize, usize>) -> usize {
+    fn with_whole_rows(&mut self, of: usize, repeated: &mut BTreeMap<usize, usize>) -> usize {
         if !self.is_column[of] {
             return of;
         }
-        *repeated.get_or_insert_with(of, || {
+        *repeated.entry(of).or_insert_with(|| {
             let value = self.sizes.len();
             self.sizes.push(self.sizes[of]);
             self.is_column.push(false);

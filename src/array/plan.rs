@@ -7,10 +7,8 @@
 
 #![forbid(unsafe_code)]
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-
-use coterie_core::base::maps::{LookupMap, LookupSet};
 
 use super::expression::{Expression, ExpressionNode, Op};
 use super::need::{Needs, needs};
@@ -80,7 +78,7 @@ pub(super) struct Plan {
     /// The expressions that are kept, grouped by level, in the order in which the levels can be computed.
     pub(super) levels: Vec<Vec<Expression>>,
     /// For each expression, the last level that reads it.
-    pub(super) last_read: LookupMap<*const ExpressionNode, usize>,
+    pub(super) last_read: BTreeMap<*const ExpressionNode, usize>,
 }
 
 impl Plan {
@@ -94,7 +92,7 @@ impl Plan {
             && nodes.iter().any(|node| node.wants_blocks)
         {
             let wanted = nodes.iter().filter(|node| node.wants_blocks);
-            let wanted: LookupSet<_> = wanted.map(|node| Arc::as_ptr(&node.expression)).collect();
+            let wanted: BTreeSet<_> = wanted.map(|node| Arc::as_ptr(&node.expression)).collect();
             let change =
                 |old: &_, new: &_| wanted.contains(&Arc::as_ptr(old)).then(|| in_blocks(new, evaluate))?;
             return Self::new(&rewrite::rewritten(roots, &order, change), room, None);
@@ -116,7 +114,7 @@ impl Plan {
 
 /// Returns a node for each expression in `order`, and the indices of the roots among them.
 fn analyze(roots: &[Expression], order: &[Expression]) -> (Vec<Node>, BTreeSet<usize>) {
-    let numbers: LookupMap<_, _> = order.iter().map(Arc::as_ptr).zip(0..).collect();
+    let numbers: BTreeMap<_, _> = order.iter().map(Arc::as_ptr).zip(0..).collect();
     let number = |node: &Expression| -> usize { numbers[&Arc::as_ptr(node)] };
     let root_numbers: BTreeSet<usize> = roots.iter().map(number).collect();
     let mut nodes: Vec<Node> = Vec::new();
@@ -199,10 +197,10 @@ fn find_shared(nodes: &mut [Node], roots: &BTreeSet<usize>) {
 /// Finds the small elementwise results that are broadcast to large arrays, such as the means in `x - x.mean(axis=0)`.
 /// They are computed ahead of their readers, so that their operations are not repeated for each row. They add no
 /// level, because that could separate passes that read the same chunks.
-fn find_broadcast(nodes: &[Node]) -> LookupSet<usize> {
+fn find_broadcast(nodes: &[Node]) -> BTreeSet<usize> {
     let mut room = BROADCAST_BYTES;
     let mut calls = Vec::new();
-    let mut broadcast = LookupSet::new();
+    let mut broadcast = BTreeSet::new();
     for Node { expression, inputs, is_kept, .. } in nodes {
         // Expressions that call functions are left out, because a reader in the same batch would repeat the calls.
         calls.push(!is_kept && (matches!(expression.op, Op::Call(_)) || inputs.iter().any(|at| calls[*at])));
@@ -304,7 +302,7 @@ pub(super) fn weight(op: &Op) -> usize {
 /// the same indices (by the same `Reader`) is computed only once, so it counts only once.
 fn costs_more_than(nodes: &[Node], root: usize, limit: usize) -> bool {
     let mut cost = 0;
-    let mut seen: LookupSet<(usize, Reader)> = LookupSet::new();
+    let mut seen: BTreeSet<(usize, Reader)> = BTreeSet::new();
     let mut left = vec![(root, (root, 0))];
     while let Some((at, reader)) = left.pop() {
         let node = &nodes[at];
@@ -330,7 +328,7 @@ pub(super) fn is_elementwise(op: &Op) -> bool {
 }
 
 /// Maps each expression to the last level that reads it.
-fn last_reads(nodes: &[Node], roots: &BTreeSet<usize>) -> LookupMap<*const ExpressionNode, usize> {
+fn last_reads(nodes: &[Node], roots: &BTreeSet<usize>) -> BTreeMap<*const ExpressionNode, usize> {
     let mut last = vec![0; nodes.len()];
     for at in (0..nodes.len()).rev() {
         if roots.contains(&at) {

@@ -2,11 +2,11 @@
 
 #![forbid(unsafe_code)]
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::slice;
 use std::sync::Arc;
 
-use coterie_core::base::maps::LookupMap;
 use coterie_core::base::random::Random;
 
 use super::boxes::{Bounds, BoxIndex, Region, count, lengths, offset};
@@ -311,7 +311,7 @@ impl SiteResult {
 }
 
 /// The results of all function calls that a [`ProgramPiece`] makes for one box, keyed by site index.
-pub(super) type SiteResults = LookupMap<usize, SiteResult>;
+pub(super) type SiteResults = BTreeMap<usize, SiteResult>;
 
 /// Whether any index in `axes` varies along axis `dim` of the box.
 pub(super) fn varies(axes: &[Axis], dim: usize) -> bool {
@@ -325,7 +325,7 @@ pub(super) struct ChunkedArray {
 }
 
 /// The compiled sources and block functions, keyed by the address of their expression.
-pub(super) type ChunkedArrays = LookupMap<usize, Arc<ChunkedArray>>;
+pub(super) type ChunkedArrays = BTreeMap<usize, Arc<ChunkedArray>>;
 
 /// The number of words in a tile: enough to keep a loop busy, and few enough that several tiles fit in the L1 cache.
 pub(super) const TILE: usize = 1024;

@@ -6,10 +6,8 @@
 #![forbid(unsafe_code)]
 
 use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-
-use coterie_core::base::maps::{LookupMap, LookupSet};
-use coterie_core::base::sort::sort_few_by_key;
 
 use super::expression::{Expression, ExpressionNode, Op};
 use super::fold::Fold;
@@ -31,8 +29,8 @@ pub(super) fn regroup(roots: &[Expression], order: &[Expression]) -> Vec<Express
     if !order.iter().any(is_large_reduction) {
         return roots.to_vec();
     }
-    let mut layouts = LookupMap::new();
-    let mut chunked = LookupSet::new();
+    let mut layouts = BTreeMap::new();
+    let mut chunked = BTreeSet::new();
     for node in order {
         if matches!(&node.op, Op::Call(call) if call.has_chunks())
             || node.inputs.iter().any(|input| chunked.contains(&Arc::as_ptr(input)))
@@ -163,7 +161,7 @@ impl Layout {
     /// Returns the axes by descending stride. Those of length one stay in their places.
     fn order(&self, shape: &[usize]) -> Vec<usize> {
         let mut long: Vec<usize> = (0..shape.len()).filter(|dim| shape[*dim] > 1).collect();
-        sort_few_by_key(&mut long, |dim| Reverse(self.strides[*dim]));
+        long.sort_by_key(|dim| Reverse(self.strides[*dim]));
         // Axes with equal strides are those of sliding windows. Their offsets go first if they would make rows short.
         let is_tie = |pair: &[usize]| {
             self.strides[pair[0]] == self.strides[pair[1]] && self.strides[pair[0]] < usize::MAX
@@ -182,7 +180,7 @@ impl Layout {
 
 /// The results of [`Transposes::of`], so that reductions keep sharing their steps. Each entry keeps its node alive.
 #[derive(Default)]
-struct Transposes(LookupMap<(*const ExpressionNode, Vec<usize>), [Expression; 2]>);
+struct Transposes(BTreeMap<(*const ExpressionNode, Vec<usize>), [Expression; 2]>);
 
 impl Transposes {
     /// Returns `node` with its axes in `order`. Elementwise operations are applied to transposed inputs.

@@ -2,10 +2,8 @@
 
 #![forbid(unsafe_code)]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-
-use coterie_core::base::maps::{LookupMap, LookupSet};
 
 use super::expression::{Expression, ExpressionNode, Op};
 use super::view::Axis;
@@ -18,7 +16,7 @@ pub fn order(roots: &[Expression]) -> Vec<Expression> {
 /// Like [`order`], but does not visit the nodes for which `skips` returns true.
 pub(super) fn order_without(roots: &[Expression], skips: impl Fn(&Expression) -> bool) -> Vec<Expression> {
     let mut sorted = Vec::new();
-    let mut known = LookupSet::new();
+    let mut known = BTreeSet::new();
     let mut stack: Vec<(Expression, bool)> = roots.iter().map(|root| (Arc::clone(root), false)).collect();
     while let Some((node, is_ready)) = stack.pop() {
         if is_ready {
@@ -34,7 +32,7 @@ pub(super) fn order_without(roots: &[Expression], skips: impl Fn(&Expression) ->
 
 /// Returns `root` with some of its nodes replaced. `others` lists the replacements as `(old, new)` pairs.
 pub fn replaced(root: &Expression, others: &[(Expression, Expression)]) -> Expression {
-    let others: LookupMap<_, _> = others.iter().map(|(old, new)| (Arc::as_ptr(old), new)).collect();
+    let others: BTreeMap<_, _> = others.iter().map(|(old, new)| (Arc::as_ptr(old), new)).collect();
     let roots = std::slice::from_ref(root);
     rewritten(roots, &order(roots), |old, _| others.get(&Arc::as_ptr(old)).copied().cloned()).remove(0)
 }
@@ -46,7 +44,7 @@ pub(super) fn rewritten(
     order: &[Expression],
     mut change: impl FnMut(&Expression, &Expression) -> Option<Expression>,
 ) -> Vec<Expression> {
-    let mut known: LookupMap<*const ExpressionNode, Expression> = LookupMap::new();
+    let mut known: BTreeMap<*const ExpressionNode, Expression> = BTreeMap::new();
     for node in order {
         let inputs: Vec<_> =
             node.inputs.iter().map(|input| Arc::clone(&known[&Arc::as_ptr(input)])).collect();
@@ -69,7 +67,7 @@ pub(super) fn deduplicated(roots: &[Expression]) -> Vec<Expression> {
         Fold(&'static str, Vec<bool>),
     }
     let mut known = BTreeMap::new();
-    let results: LookupSet<_> = roots.iter().map(Arc::as_ptr).collect();
+    let results: BTreeSet<_> = roots.iter().map(Arc::as_ptr).collect();
     rewritten(roots, &order(roots), |old, node| {
         let operation = match &node.op {
             // Roots are never merged, because each final result needs its own memory.

@@ -11,10 +11,8 @@
 
 #![forbid(unsafe_code)]
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-
-use coterie_core::base::maps::LookupMap;
 
 use super::compile::{ValueKey, value_key};
 use super::expression::{AxisSpan, Expression, ExpressionNode, FinishedResults, Op};
@@ -115,7 +113,7 @@ fn reduce_in_readers(roots: &[Expression], order: &[Expression]) -> Vec<Expressi
 /// Returns the nodes that read a stack along their rows. A pass of its own reads each part of the stack in long runs,
 /// whereas a tile of whole rows takes a few elements from every part.
 fn with_stacked_rows(order: &[Expression]) -> Nodes {
-    let mut masks = LookupMap::new();
+    let mut masks = BTreeMap::new();
     let mut nodes = Nodes::new();
     for node in order {
         let inner = node.inputs.iter().fold(0, |mask, input| mask | masks[&Arc::as_ptr(input)]);
@@ -213,7 +211,7 @@ fn shapes_with_whole_rows<'a>(roots: &[Expression], order: &'a [Expression]) -> 
 
 /// The results of [`Broadcasts::fuse`] for a node, a view and a shape. Each entry keeps its node alive.
 #[derive(Default)]
-struct Broadcasts(LookupMap<(ValueKey, Vec<usize>), (Expression, Option<Expression>)>);
+struct Broadcasts(BTreeMap<(ValueKey, Vec<usize>), (Expression, Option<Expression>)>);
 
 impl Broadcasts {
     /// Returns a view of `node` that computes the reductions of its own rows, or `None` if it reads none.

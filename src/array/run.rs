@@ -6,14 +6,12 @@
     reason = "this is the driver: its threads work, and one of them looks at the clock"
 )]
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 use std::{iter, thread};
-
-use coterie_core::base::maps::LookupMap;
 
 use super::boxes::{Bounds, Cuts, box_count, common, region};
 use super::budget::{ComputeBudget, Reserved};
@@ -156,7 +154,7 @@ impl Runner<'_> {
             watched(jobs, self.settings.wrapper, self.settings.watch, share).inspect_err(|_| batch.stop())?;
         }
         // Clear the cache's schedule. Its compiled programs would prevent earlier results from being freed.
-        self.cache.expect(VecDeque::new(), LookupMap::new(), 0);
+        self.cache.expect(VecDeque::new(), BTreeMap::new(), 0);
         batch.outcome()
     }
 

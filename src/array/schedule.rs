@@ -8,8 +8,6 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use coterie_core::base::maps::{LookupMap, SmallMap};
-
 use super::boxes::{Bounds, Cuts, bounding, box_count, count, region};
 use super::cache::Demand;
 use super::chunks::{ChunkId, ChunkRead};
@@ -96,13 +94,13 @@ pub(super) struct Schedule {
     /// The number of tasks that have been rehearsed.
     tasks: usize,
     /// The statistics for `explain`, keyed by whether the array is a source and by its name.
-    tallies: Option<SmallMap<(bool, String), Tally>>,
+    tallies: Option<BTreeMap<(bool, String), Tally>>,
 }
 
 impl Schedule {
     /// Returns a schedule that also collects statistics for `explain`.
     pub(super) fn for_explaining() -> Self {
-        Self { tallies: Some(SmallMap::new()), ..Self::default() }
+        Self { tallies: Some(BTreeMap::new()), ..Self::default() }
     }
 
     /// Orders the tasks of a batch, and counts how often they read each chunk.
@@ -191,7 +189,7 @@ impl Schedule {
         let size = array.node.dtype.size();
         let bytes = elements * size;
         let key = || (call.is_source(), call.name.clone());
-        let tally = self.tallies.as_mut().map(|all| all.get_or_default(key()));
+        let tally = self.tallies.as_mut().map(|all| all.entry(key()).or_default());
         if let Some(demand) = self.demands.get_mut(&id) {
             demand.reads += 1;
             let before = count(&demand.region);
@@ -231,7 +229,7 @@ impl Schedule {
     /// Returns lines that say how many chunks of each source are fetched, and how many blocks of each function are
     /// computed.
     pub(super) fn describe(&self) -> impl Iterator<Item = String> {
-        self.tallies.iter().flat_map(SmallMap::iter).rev().map(|((is_source, name), tally)| {
+        self.tallies.iter().flatten().rev().map(|((is_source, name), tally)| {
             let (verb, noun) = if *is_source { ("fetches", "chunk") } else { ("computes", "block") };
             let chunks = counted(tally.chunks, noun);
             let mut clauses =
@@ -270,7 +268,7 @@ struct Fit {
 struct Heads {
     queue: BTreeSet<Fit>,
     /// Maps each queued pass to its entry in `queue` and its actual number of missing chunks (never `usize::MAX`).
-    fits: LookupMap<usize, (Fit, usize)>,
+    fits: BTreeMap<usize, (Fit, usize)>,
     /// For each chunk that is not scheduled yet, the passes whose next task needs it.
     waiting: BTreeMap<ChunkId, Vec<usize>>,
     clock: usize,

@@ -3,7 +3,7 @@
 
 #![forbid(unsafe_code)]
 
-use coterie_core::base::maps::LookupMap;
+use std::collections::BTreeMap;
 
 use super::memory::ElementMemory;
 use super::program::{Leaf, NEAR, Program, Step, TILE};
@@ -129,14 +129,14 @@ fn distance(one: &Leaf, other: &Leaf, size: usize) -> Option<isize> {
 fn rebuild(program: &mut Program, shared: &[Shared], positions: &[Position]) {
     let old = std::mem::take(&mut program.steps);
     let value = |known: &Shared| old[known.step].outputs()[0];
-    let mut shifted = LookupMap::new();
+    let mut shifted = BTreeMap::new();
     let mut value_at = |program: &mut Program, (number, start): Position| {
         let known = &shared[number];
         let by = start - known.reach.map_or(0, |(first, _)| first);
         if by == 0 || known.is_constant {
             return value(known);
         }
-        *shifted.get_or_insert_with((number, by), || {
+        *shifted.entry((number, by)).or_insert_with(|| {
             let of = value(known);
             let value = program.sizes.len();
             program.sizes.push(program.sizes[of]);

@@ -12,8 +12,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::{mem, slice};
 
-use coterie_core::base::maps::{LookupMap, LookupSet};
-
 use super::boxes::{Cuts, Region, box_count, whole};
 use super::budget::{ComputeBudget, Reserved, machine_memory};
 use super::cache::ChunkCache;
@@ -96,7 +94,7 @@ struct Solver<'a> {
     plan: &'a Plan,
     runner: Runner<'a>,
     done: FinishedResults,
-    reserved: LookupMap<*const ExpressionNode, Reserved>,
+    reserved: BTreeMap<*const ExpressionNode, Reserved>,
     /// Whether this is a dry run, which only writes the schedule for a second solver to follow.
     is_rehearsal: bool,
     schedule: Schedule,
@@ -111,7 +109,7 @@ struct Solver<'a> {
     /// The size in bytes of each final result that still needs memory.
     results: BTreeMap<*const ExpressionNode, usize>,
     /// The expressions whose results are stored in files.
-    in_files: LookupSet<*const ExpressionNode>,
+    in_files: BTreeSet<*const ExpressionNode>,
 }
 
 impl<'a> Solver<'a> {
@@ -131,7 +129,7 @@ impl<'a> Solver<'a> {
                 cache,
             },
             done: FinishedResults::new(),
-            reserved: LookupMap::new(),
+            reserved: BTreeMap::new(),
             is_rehearsal,
             schedule,
             grids: Grids::default(),
@@ -140,7 +138,7 @@ impl<'a> Solver<'a> {
             arrays: ChunkedArrays::new(),
             notes: None,
             results: plan.roots.iter().filter(|_| !settings.spills_results).map(result).collect(),
-            in_files: LookupSet::new(),
+            in_files: BTreeSet::new(),
         }
     }
 
@@ -154,8 +152,8 @@ impl<'a> Solver<'a> {
             self.level(results)?;
             // Free the results that no later level reads.
             let is_read = |node: &*const ExpressionNode| plan.last_read.get(node) > Some(&(level + 1));
-            self.done.retain(is_read);
-            self.reserved.retain(is_read);
+            self.done.retain(|node, _| is_read(node));
+            self.reserved.retain(|node, _| is_read(node));
         }
         Ok(self)
     }

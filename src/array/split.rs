@@ -7,10 +7,9 @@
 
 #![forbid(unsafe_code)]
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
-
-use coterie_core::base::maps::LookupSet;
 
 use super::boxes::{Bounds, Cuts, box_count, lengths};
 use super::error::{FunctionFailure, Result};
@@ -42,7 +41,7 @@ pub(super) fn split(roots: &[Expression], room: usize, evaluate: Evaluator) -> V
     if !order.iter().any(&mut is_large) {
         return roots.to_vec();
     }
-    let results: LookupSet<_> = roots.iter().map(Arc::as_ptr).collect();
+    let results: BTreeSet<_> = roots.iter().map(Arc::as_ptr).collect();
     let mut is_split = |node: &Expression| is_large(node) && !results.contains(&Arc::as_ptr(node));
     rewrite::rewritten(roots, &order, |node, new| match &new.op {
         _ if !is_split(node) => None,

@@ -2,8 +2,6 @@
 
 use smallvec::{SmallVec, smallvec};
 
-use coterie_core::base::sort::sort_few_by_key;
-
 #[cfg(target_arch = "x86_64")]
 use super::kernel::is_modern;
 use super::kernel::{Kernel, LoopCall, Operand, prefetch};
@@ -52,9 +50,7 @@ pub(super) unsafe fn copy(
     }
     // The axis with the smallest strides becomes the innermost loop. A broadcast keeps the order of its target.
     if axes.iter().all(|(_, from, _)| *from != 0) {
-        sort_few_by_key(&mut axes, |(_, from, to)| {
-            std::cmp::Reverse(from.unsigned_abs() + to.unsigned_abs())
-        });
+        axes.sort_by_key(|(_, from, to)| std::cmp::Reverse(from.unsigned_abs() + to.unsigned_abs()));
     }
     let Some(inner) = axes.pop() else {
         // SAFETY: as the caller promises.

@@ -5,6 +5,7 @@
 mod ufuncs;
 
 use std::any::Any;
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -15,7 +16,6 @@ use coterie_array::{
     Expression, ExpressionNode, Fold, FunctionFailure, Op, Region, SolveSettings, ThreadWrapper, TracedBlock,
     kernel, rewrite,
 };
-use coterie_core::base::maps::LookupMap;
 use coterie_core::base::random::Random;
 use coterie_macros::shielded;
 use pyo3::IntoPyObjectExt;
@@ -557,7 +557,7 @@ pub(super) fn array_replace(node: &ArrayNode, others: Vec<(ArrayNode, ArrayNode)
 pub(super) fn array_steps(py: Python<'_>, nodes: Vec<ArrayNode>) -> PyResult<(Vec<Step<'_>>, Vec<usize>)> {
     let roots = expressions(nodes);
     let order = rewrite::order(&roots);
-    let numbers: LookupMap<_, usize> = order.iter().map(Arc::as_ptr).zip(0..).collect();
+    let numbers: BTreeMap<_, usize> = order.iter().map(Arc::as_ptr).zip(0..).collect();
     let number = |node: &Expression| numbers[&Arc::as_ptr(node)];
     let steps = order.iter().map(|node| step(py, node, node.inputs.iter().map(number).collect()));
     Ok((steps.collect::<PyResult<_>>()?, roots.iter().map(number).collect()))

@@ -1,10 +1,10 @@
 //! The values that simulated Python processes exchange. A value is encoded as soon as a process sends or stores
 //! it, so that processes share no state.
 
+use std::collections::BTreeMap;
 use std::sync::Mutex;
 
 use bytes::Bytes;
-use coterie_core::base::maps::LookupMap;
 use coterie_core::base::wire::value::{Annotation, DEPTH_MAX, Integer, WireValue};
 use coterie_core::base::wire::{Decode as _, Encode, VERSION};
 use coterie_macros::shielded;
@@ -21,9 +21,9 @@ use crate::words::class;
 /// original class, no matter where that class was defined.
 #[derive(Default)]
 pub(super) struct Classes {
-    by_name: Mutex<LookupMap<String, Py<PyType>>>,
+    by_name: Mutex<BTreeMap<String, Py<PyType>>>,
     /// The factories of default dicts, keyed by address. A factory is often a lambda, which has no unique name.
-    factories: Mutex<LookupMap<usize, Py<PyAny>>>,
+    factories: Mutex<BTreeMap<usize, Py<PyAny>>>,
 }
 
 /// The position of a value within the value that is being encoded.
@@ -106,7 +106,7 @@ impl Classes {
         let factory = pairs.getattr("default_factory")?;
         let address = factory.as_ptr().addr();
         guard::attached(pairs.py(), &self.factories, |factories| {
-            factories.get_or_insert_with(address, || factory.clone().unbind());
+            factories.entry(address).or_insert_with(|| factory.clone().unbind());
         })?;
         Ok(self.dict(pairs, below)?.annotated(Annotation::DefaultDict(address)))
     }
@@ -231,7 +231,7 @@ impl Classes {
         // For a local class, drop the enclosing function from the name, because it does not matter to the values.
         let name = qualified.rsplit_once("<locals>.").map_or(qualified.as_str(), |(_, name)| name).to_owned();
         let known = guard::attached(py, &self.by_name, |classes| {
-            classes.get_or_insert_with(name.clone(), || class.clone().unbind()).clone_ref(py)
+            classes.entry(name.clone()).or_insert_with(|| class.clone().unbind()).clone_ref(py)
         })?;
         let conflict = || format!("two classes of this world are called {name}; their names must differ");
         if known.is(class) { Ok(name) } else { Err(PyTypeError::new_err(conflict())) }

@@ -14,7 +14,6 @@ mod helpers;
 mod laws;
 mod linearizability;
 mod locks;
-mod maps;
 #[cfg(any(target_os = "linux", target_os = "macos"))]
 mod pool;
 mod power;

@@ -1,10 +1,10 @@
 //! The bindings of `coterie.sim`: simulations that Python creates, runs and inspects.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use coterie_core::base::id::{NodeId, RequestId};
-use coterie_core::base::maps::SmallMap;
 use coterie_core::base::random::mix;
 use coterie_core::raft::{Membership, Raft, RaftRequest, RaftSettings};
 use coterie_core::replica;
@@ -29,7 +29,7 @@ use crate::words::{PythonValue, class, field, instant, seconds_of, span};
 use crate::{errors, guard, interpreter};
 
 /// The settings of the members that are Raft machines.
-type NativeSettings = SmallMap<NodeId, RaftSettings>;
+type NativeSettings = BTreeMap<NodeId, RaftSettings>;
 
 /// The compiled part of `coterie.sim.World`.
 #[pyclass(frozen, subclass, module = "coterie._coterie")]
@@ -88,7 +88,7 @@ impl SimWorld {
         let factory = Arc::new(factory);
         // Create the members before the simulation, because their types determine which kind of simulation is needed.
         let first = (1..=members).map(NodeId).map(|id| Ok((id, make(py, &factory, id, &shared)?)));
-        let first: SmallMap<NodeId, WorldMember> = first.collect::<PyResult<_>>()?;
+        let first: BTreeMap<NodeId, WorldMember> = first.collect::<PyResult<_>>()?;
         let machines = first.values().filter_map(WorldMember::machine);
         let native: NativeSettings = machines.map(|raft| (raft.id(), raft.settings().clone())).collect();
         // Bootstrap the Raft members below, unless there are clients: then the load generator bootstraps them.
@@ -423,7 +423,7 @@ fn standard(
 /// Creates a simulation that has Python processes.
 fn mixed(
     world: WorldSettings,
-    mut first: SmallMap<NodeId, WorldMember>,
+    mut first: BTreeMap<NodeId, WorldMember>,
     factory: Arc<Py<PyAny>>,
     shared: Arc<WorldShared>,
 ) -> Simulation {

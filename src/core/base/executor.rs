@@ -12,10 +12,9 @@
 //! resulting tasks, and syncs the write-ahead log in the background. Each real cluster member runs such a
 //! loop with TCP and a disk. The thread that serves a `memory:` URL also runs one.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use crate::base::id::{NodeId, RequestId};
-use crate::base::maps::SmallMap;
 use crate::base::protocol::{Effect, Outbox, PeerLink, Protocol};
 use crate::base::random::Random;
 use crate::base::time::Instant;
@@ -104,7 +103,7 @@ pub struct Executor<P: Protocol, J> {
     id: NodeId,
     out: Outbox<P>,
     effects: VecDeque<Effect<P>>,
-    timers: SmallMap<P::Timer, Instant>,
+    timers: BTreeMap<P::Timer, Instant>,
     /// Messages from the machine to itself.
     self_messages: VecDeque<P::Message>,
     later: VecDeque<(RequestId, P::Request)>,
@@ -123,7 +122,7 @@ impl<P: Protocol, J: Journal<P::Record>> Executor<P, J> {
             id,
             out: Outbox::new(),
             effects: VecDeque::new(),
-            timers: SmallMap::new(),
+            timers: BTreeMap::new(),
             self_messages: VecDeque::new(),
             later: VecDeque::new(),
             promises: VecDeque::new(),
@@ -168,10 +167,7 @@ impl<P: Protocol, J: Journal<P::Record>> Executor<P, J> {
 
     /// Fires all timers that are due.
     pub fn expire(&mut self, now: Instant) {
-        let first_due = |timers: &SmallMap<P::Timer, Instant>| {
-            timers.iter().find(|(_, at)| **at <= now).map(|(timer, _)| *timer)
-        };
-        while let Some(timer) = first_due(&self.timers) {
+        while let Some(timer) = self.timers.iter().find(|(_, at)| **at <= now).map(|(timer, _)| *timer) {
             self.timers.remove(&timer);
             self.protocol.expire(now, timer, &mut self.out);
         }

@@ -6,7 +6,6 @@
 //!   id  time  random  quorum  ids, instants, seeded random numbers, majorities
 //!   line  declaration         a one-line text format for messages; metadata to generate Python classes
 //!   describe                  messages as values with named fields, for traces
-//!   maps  sort                maps and a sort that generate little code
 //! ```
 
 pub mod declaration;
@@ -14,11 +13,9 @@ pub mod describe;
 pub mod executor;
 pub mod id;
 pub mod line;
-pub mod maps;
 pub mod protocol;
 pub mod quorum;
 pub mod random;
-pub mod sort;
 pub mod time;
 pub mod wal;
 pub mod wire;

@@ -24,7 +24,6 @@ pub(crate) use ages::RevisionAges;
 pub use connection::{ConnectionEnd, ConnectionLeases, ConnectionTerms};
 
 use crate::base::id::NodeId;
-use crate::base::maps::{LookupMap, SmallMap};
 use crate::base::protocol::PeerLink;
 use crate::base::time::Instant;
 use crate::raft::Term;
@@ -47,12 +46,12 @@ pub(crate) struct LeaseTimes {
     pub(crate) unreported: bool,
     /// For each lease whose holder, a client of 0.5.0, has closed one of its two connections: the attachment, and
     /// whether the closed connection was the one to this member.
-    half_closed: LookupMap<LeaseId, (u64, bool)>,
+    half_closed: BTreeMap<LeaseId, (u64, bool)>,
     /// The members whose process has died, each with the commit index at that time. A lease that was attached after
     /// that index survives, because its holder may be in the member's restarted process.
-    dead: SmallMap<NodeId, u64>,
+    dead: BTreeMap<NodeId, u64>,
     /// How long the leases whose [`LeaseTerms::home`] is each member outlive it, if that is longer than `grace`.
-    pub(crate) graces: SmallMap<NodeId, Duration>,
+    pub(crate) graces: BTreeMap<NodeId, Duration>,
     /// The time at which the latest outage ended, and the last log index at that time. Attachments are log
     /// indexes, so an attachment up to that index was made before the outage ended.
     resumed: Option<(Instant, u64)>,
@@ -73,7 +72,7 @@ struct LeaderCounts {
     /// The leases that have had [`OUTAGE_GRACE`] since their last renewal. They do not get it again.
     spared: BTreeSet<LeaseId>,
     /// The members whose process has died, each with the time at which the leases held in that process expire.
-    lost: SmallMap<NodeId, Instant>,
+    lost: BTreeMap<NodeId, Instant>,
 }
 
 /// The status of a lease.
@@ -162,7 +161,7 @@ impl LeaseTimes {
             self.count(now, lease, terms);
         }
         // Start the grace period for the leases held by dead members, which may include the previous leader.
-        for (peer, _) in self.dead.clone() {
+        for peer in self.dead.clone().into_keys() {
             self.lose(now, peer);
         }
     }

@@ -258,7 +258,7 @@ impl Raft {
     /// Records a voter's answer, and returns the result of the vote so far.
     fn note_vote(&mut self, from: NodeId, granted: bool) -> VoteStatus {
         // Never overwrite a granted vote. A refusal that arrives afterwards is a late answer to an earlier request.
-        *self.votes.get_or_default(from) |= granted;
+        *self.votes.entry(from).or_default() |= granted;
         self.vote_result()
     }
 

@@ -1,7 +1,7 @@
 //! The Raft state machine: its state, protocol methods, term changes and timers. The sibling modules
 //! implement each role.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +20,6 @@ use super::{
     RaftRole, RaftSettings, RaftTimer, Round, Run, RunPayload, Snapshot, SnapshotId, Term,
 };
 use crate::base::id::{NodeId, RequestId};
-use crate::base::maps::SmallMap;
 use crate::base::protocol::{Effect, Outbox, PeerLink, Promises, Protocol};
 use crate::base::random::Random;
 use crate::base::time::Instant;
@@ -72,7 +71,7 @@ pub struct Raft {
     /// The latest term for which this member has given a pre-vote.
     pub(super) pre_voted: Term,
     /// The answers that the candidate or pre-candidate has received.
-    pub(super) votes: SmallMap<NodeId, bool>,
+    pub(super) votes: BTreeMap<NodeId, bool>,
     /// Members whose process seems to be gone. The suspicion may be wrong, and lasts until the member is
     /// heard from again.
     pub(super) suspected: Vec<NodeId>,

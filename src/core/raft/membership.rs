@@ -3,13 +3,12 @@
 //! Every change goes through joint consensus (§4.3). The first entry lists both the old and the new voters, and
 //! takes effect as soon as it is in the log. Once it is committed, a second entry lists only the new voters.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use coterie_macros::{Dataclass, Describe};
 
 use crate::base::id::NodeId;
-use crate::base::maps::SmallMap;
 use crate::base::quorum::{VoteStatus, both, majority_vote, reached_by_majority};
 
 /// A voter's election priority. The higher the weight, the less time the voter waits before it campaigns. A
@@ -97,7 +96,7 @@ impl Membership {
         learners: impl IntoIterator<Item = NodeId>,
     ) -> Self {
         // The ids are sorted for binary search, and deduplicated because a voter listed twice would vote twice.
-        let voters: SmallMap<NodeId, Weight> = voters.into_iter().collect();
+        let voters: BTreeMap<NodeId, Weight> = voters.into_iter().collect();
         let outgoing: BTreeSet<NodeId> = outgoing.into_iter().collect();
         let learners: BTreeSet<NodeId> =
             learners.into_iter().filter(|learner| !voters.contains_key(learner)).collect();
@@ -199,7 +198,7 @@ impl Membership {
 
     /// Returns the joint membership that begins this change.
     pub fn begin(&self, changes: &[MembershipChange]) -> Result<Self, InvalidChange> {
-        let mut voters: SmallMap<NodeId, Weight> = self.voters.iter().copied().collect();
+        let mut voters: BTreeMap<NodeId, Weight> = self.voters.iter().copied().collect();
         let mut learners: BTreeSet<NodeId> = self.learners.iter().copied().collect();
         let mut named = BTreeSet::new();
         for change in changes {

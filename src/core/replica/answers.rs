@@ -1,10 +1,11 @@
 //! Sends answers to clients, and replies to the members that forwarded requests.
 
+use std::collections::BTreeMap;
+
 use super::{
     EntryOutcome, ForwardReply, LeaseReply, MemberAnswer, Replica, ReplicaError, ReplicaMessage, RequestToken,
 };
 use crate::base::id::{NodeId, RequestId};
-use crate::base::maps::SmallMap;
 use crate::base::protocol::Outbox;
 use crate::base::time::Instant;
 use crate::raft::Term;
@@ -60,8 +61,8 @@ pub(super) struct AnswerTracker {
     /// The number of pending commands that the leader has proposed itself.
     pub(super) own: usize,
     /// Queued replies to other members. They are sent when the current input batch ends.
-    replies: SmallMap<NodeId, ForwardReplies>,
-    lease_replies: SmallMap<NodeId, LeaseReplies>,
+    replies: BTreeMap<NodeId, ForwardReplies>,
+    lease_replies: BTreeMap<NodeId, LeaseReplies>,
 }
 
 impl AnswerTracker {
@@ -86,7 +87,7 @@ impl AnswerTracker {
             }
             CommandSource::Peer(node, token) => {
                 if let Some(reply) = peer_reply(completion) {
-                    self.replies.get_or_default(node).push((token, reply));
+                    self.replies.entry(node).or_default().push((token, reply));
                 }
             }
         }
@@ -103,7 +104,7 @@ impl AnswerTracker {
         };
         match to {
             CommandSource::Client(id) => out.answer(id, answer),
-            CommandSource::Peer(id, token) => self.lease_replies.get_or_default(id).push((token, reply)),
+            CommandSource::Peer(id, token) => self.lease_replies.entry(id).or_default().push((token, reply)),
             CommandSource::Own(_) | CommandSource::Gone => {}
         }
     }

@@ -6,10 +6,10 @@
 //! even the monotonic clock stands still while a virtual machine is paused.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::base::id::NodeId;
-use crate::base::maps::SmallMap;
 use crate::base::time::Instant;
 use crate::raft::Membership;
 use crate::state::{CLOCK_TOLERANCE, Milliseconds};
@@ -72,7 +72,7 @@ pub(super) struct ClusterTime {
     /// Answers to earlier questions do not count.
     asked_from: Instant,
     /// Each voter's latest answer.
-    readings: SmallMap<NodeId, ClockReading>,
+    readings: BTreeMap<NodeId, ClockReading>,
 }
 
 impl ClusterTime {

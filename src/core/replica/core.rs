@@ -3,7 +3,7 @@
 mod leasing;
 mod timekeeping;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
@@ -21,7 +21,6 @@ use super::{
     ReplicaMessage, ReplicaRequest, ReplicaSettings, ReplicaTimer, RequestToken,
 };
 use crate::base::id::{NodeId, RequestId};
-use crate::base::maps::LookupSet;
 use crate::base::protocol::{Effect, Outbox, PeerLink, Promises, Protocol};
 use crate::base::random::{Random, mix};
 use crate::base::time::Instant;
@@ -996,7 +995,7 @@ impl Replica {
 
     /// Times out the requests whose deadline has passed, and those that their clients have abandoned.
     fn expire_deadlines(&mut self, now: Instant, abandoned: Vec<RequestId>, out: &mut Outbox<Self>) {
-        let abandoned = LookupSet::from_iter(abandoned);
+        let abandoned = BTreeSet::from_iter(abandoned);
         let mut next = Instant::NEVER;
         let is_over = |asker, deadline| {
             let is_abandoned = matches!(asker, CommandSource::Client(id) if abandoned.contains(&id));

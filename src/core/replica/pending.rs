@@ -7,14 +7,13 @@
 //!                 └──────────────┘ retried if it provably had no effect, or is safe to repeat
 //! ```
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
 use super::answers::{CommandSource, CommandWaiter};
 use super::{ForwardReply, LogCommand, ReplicaMessage, RequestToken};
 use crate::base::id::{NodeId, RequestId};
-use crate::base::maps::LookupSet;
 use crate::base::time::Instant;
 use crate::raft::{CommandBatch, CommandBatchBuilder, Index, Run, Term};
 
@@ -341,7 +340,7 @@ impl Forwards {
             if let Some(first) = group[0].0
                 && let Some(forwarded) = self.parcels.get_mut(&first).filter(|it| it.to.id == from)
             {
-                let offsets: LookupSet<u64> = group.iter().map(|(_, token)| token - first).collect();
+                let offsets: BTreeSet<u64> = group.iter().map(|(_, token)| token - first).collect();
                 leaders.push(forwarded.to);
                 forwarded.take_where(gathered, |offset, _| offsets.contains(&(offset as u64)));
             }

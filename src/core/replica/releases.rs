@@ -1,7 +1,8 @@
 //! Tracks which versions of the command semantics the members support, and decides when the cluster can upgrade.
 
+use std::collections::BTreeMap;
+
 use crate::base::id::NodeId;
-use crate::base::maps::SmallMap;
 use crate::base::time::Instant;
 use crate::raft::Membership;
 use crate::state::LOGGED_QUOTA_FROM;
@@ -12,7 +13,7 @@ use crate::state::LOGGED_QUOTA_FROM;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct MemberReleases {
     /// The newest semantics version that each member has reported since the local member started.
-    pub(super) known: SmallMap<NodeId, u16>,
+    pub(super) known: BTreeMap<NodeId, u16>,
     /// The semantics version that this member's application uses. It is 0 if the application is not
     /// versioned, or has not reported its version yet.
     pub(super) present: u16,

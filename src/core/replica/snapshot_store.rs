@@ -1,8 +1,9 @@
 //! Stores a member's snapshots. Like the write-ahead log, they survive a crash.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 
-use crate::base::maps::SmallMap;
 use crate::raft::{Position, Snapshot, SnapshotId};
 
 /// Holds complete snapshots and the chunks of incoming ones. The store acts as a disk whose writes are
@@ -10,15 +11,15 @@ use crate::raft::{Position, Snapshot, SnapshotId};
 /// [`Written`](crate::raft::RaftRequest::Written) may only report durable data.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotStore {
-    finished: SmallMap<SnapshotId, Bytes>,
+    finished: BTreeMap<SnapshotId, Bytes>,
     /// The incoming snapshots. Each holds the bytes received so far, from the start and without gaps.
-    arriving: SmallMap<SnapshotId, Vec<u8>>,
+    arriving: BTreeMap<SnapshotId, Vec<u8>>,
 }
 
 impl SnapshotStore {
     /// Creates an empty store.
     pub const fn new() -> Self {
-        Self { finished: SmallMap::new(), arriving: SmallMap::new() }
+        Self { finished: BTreeMap::new(), arriving: BTreeMap::new() }
     }
 
     /// Stores a complete snapshot.
@@ -32,7 +33,7 @@ impl SnapshotStore {
         if let Some(whole) = self.finished.get(&snapshot.id) {
             return whole.len() as u64;
         }
-        let arriving = self.arriving.get_or_default(snapshot.id);
+        let arriving = self.arriving.entry(snapshot.id).or_default();
         let there = arriving.len() as u64;
         // The offset comes from another member, and may be any number.
         let end = offset.saturating_add(data.len() as u64);

@@ -12,7 +12,7 @@
 //! current keys never iterates over deleted keys. A key whose latest version is a deletion stays until a
 //! compaction removes it. Compaction iterates over the oldest log entries, not over the keys.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use hashbrown::HashTable;
 use xxhash_rust::xxh3::xxh3_64;
@@ -21,7 +21,6 @@ use super::order::{KeyId, KeyOrder};
 use super::versions::{KeyBytes, KeyHistory, KeyOrigin, KeyVersion};
 use super::workload::KEYS_MANY;
 use super::{KeyRange, LeaseId, Revision};
-use crate::base::maps::SmallMap;
 
 /// Limits the work that `changes_by_key` wastes on a range with many keys. It gives up after
 /// `n / LOG_STEPS_PER_KEY` steps, where `n` is the number of entries that a change log scan would visit.
@@ -65,7 +64,7 @@ pub(super) struct StoreHistory {
     /// The sum of the digests of all versions.
     pub(super) digest: u64,
     /// The pinned state of each snapshot in progress, keyed by snapshot id.
-    pub(super) pins: SmallMap<u64, HistoryPin>,
+    pub(super) pins: BTreeMap<u64, HistoryPin>,
 }
 
 /// Tracks a snapshot that is being written. If a compaction removes a version that the snapshot still needs,

@@ -1,13 +1,12 @@
 //! Sends a client's commands and queries, and handles sessions, back-off and retries.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::base::id::NodeId;
-use coterie_core::base::maps::SmallMap;
 use coterie_core::base::time::Instant;
 use coterie_core::base::wire::{Decode, Encode};
 use coterie_core::replica::asks::{self, MemberRequest, MemberResult, ReplicaError};
@@ -85,7 +84,7 @@ struct ClientSessions {
     /// Whether `queue` exists only because of corking. The thread that clears this flag sends the commands.
     is_held: bool,
     /// Sessions that were replaced but still have unanswered commands.
-    retired: SmallMap<SessionId, Stamps>,
+    retired: BTreeMap<SessionId, Stamps>,
 }
 
 impl ClientSessions {
@@ -228,7 +227,7 @@ impl Client {
         for waiting in unsent {
             (waiting.done)(Err(inner.stopped()));
         }
-        open.keys().copied().map(MemberRequest::CloseSession).for_each(send);
+        open.into_keys().map(MemberRequest::CloseSession).for_each(send);
     }
 
     /// Returns why the cluster is unavailable, if no member can be reached or there is no leader.

@@ -1,13 +1,13 @@
 //! The `memory:` cluster. Its single member runs in a thread of this process. It has the same state machine
 //! as other members, but no write-ahead log on disk. Its data is discarded when its last client is gone.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use coterie_core::base::id::NodeId;
-use coterie_core::base::maps::SmallMap;
 use coterie_core::raft::RaftSettings;
 use coterie_core::replica::asks::MemberRequest;
 use coterie_core::store::LeaseId;
@@ -44,7 +44,7 @@ struct MemoryUsers {
 
 /// The named members, keyed by process id and name. A forked child must not find its parent's members,
 /// because their threads do not exist in the child.
-static NAMED: Mutex<SmallMap<(u32, String), Weak<MemoryMember>>> = Mutex::new(SmallMap::new());
+static NAMED: Mutex<BTreeMap<(u32, String), Weak<MemoryMember>>> = Mutex::new(BTreeMap::new());
 
 impl MemoryMember {
     /// Starts an unnamed member. Only the caller can connect to it.

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use coterie_core::base::executor::{Executor, ExecutorTask, NoJournal};
 use coterie_core::base::id::{NodeId, RequestId};
-use coterie_core::base::maps::LookupMap;
 use coterie_core::base::protocol::Application;
 use coterie_core::base::random::Random;
 use coterie_core::base::time::Instant;
@@ -46,7 +45,7 @@ pub(super) struct MemoryDriver {
     asked: RequestId,
     responders: BTreeMap<RequestId, (u64, AnswerHandler)>,
     /// The leases of each connection.
-    holds: LookupMap<u64, ConnectionLeases>,
+    holds: BTreeMap<u64, ConnectionLeases>,
 }
 
 impl MemoryDriver {
@@ -63,7 +62,7 @@ impl MemoryDriver {
             machine: Machine::open(MEMBER, store, SessionLimits::default(), SnapshotStore::default()),
             asked: RequestId(0),
             responders: BTreeMap::new(),
-            holds: LookupMap::new(),
+            holds: BTreeMap::new(),
         };
         // Any seed will do: random timeouts only matter between members, and there is no other member.
         driver.executor.start(time, Random::new(1), Vec::new());
@@ -126,7 +125,7 @@ impl MemoryDriver {
         match *ask {
             MemberRequest::Hold { lease, attachment } => {
                 let is_outdated = |lease, attachment| replica.is_outdated(lease, attachment);
-                self.holds.get_or_default(connection).insert(lease, attachment, is_outdated);
+                self.holds.entry(connection).or_default().insert(lease, attachment, is_outdated);
                 Ok(MemberAnswer::Done)
             }
             MemberRequest::Status => Ok(MemberAnswer::Status(replica.status(NAME))),

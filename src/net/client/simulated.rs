@@ -4,12 +4,12 @@
 //! lose what passes through it. So a client sees nothing here that it could not see in production. Nothing happens
 //! between two calls of [`SimulatedCluster::advance`].
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use coterie_core::base::id::NodeId;
-use coterie_core::base::maps::SmallMap;
 use coterie_core::base::time::Instant;
 use coterie_core::base::wire::Encode;
 use coterie_core::raft::RaftSettings;
@@ -48,9 +48,9 @@ pub struct SimulatedCluster {
 
 #[derive(Default)]
 struct Network {
-    hosts: SmallMap<Host, HostState>,
+    hosts: BTreeMap<Host, HostState>,
     /// The open connections, by number.
-    connections: SmallMap<u64, (Host, Weak<ClientInner>)>,
+    connections: BTreeMap<u64, (Host, Weak<ClientInner>)>,
     /// The requests that wait for their answer, in the order of their numbers.
     requests: Vec<Request>,
     /// The inputs that no fault can keep from the member.
@@ -132,7 +132,7 @@ impl SimulatedCluster {
     /// Begins a fault that lasts until `until`.
     pub fn strike(&self, host: Host, fault: HostFault, until: Instant) {
         let mut network = locked(&self.network);
-        let state = network.hosts.get_or_default(host);
+        let state = network.hosts.entry(host).or_default();
         match fault {
             HostFault::Pause => state.paused_until = state.paused_until.max(until),
             HostFault::Outage => state.cut_until = state.cut_until.max(until),
@@ -215,7 +215,7 @@ impl SimulatedCluster {
         let Network { hosts, requests, inputs, .. } = &mut *locked(&self.network);
         let mut inputs = std::mem::take(inputs);
         for request in requests {
-            let host = hosts.get_or_default(request.host);
+            let host = hosts.entry(request.host).or_default();
             if host.cut_until > time || request.ask.is_none() {
                 continue;
             }

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::base::id::{NodeId, RequestId};
-use coterie_core::base::maps::SmallMap;
 use coterie_core::base::time::Instant;
 use coterie_core::base::wire::frame::{self, Frame};
 use coterie_core::base::wire::{Encode, Malformed};
@@ -53,7 +52,7 @@ pub(super) struct ServedConnection {
     room: Notify,
     /// The leases that are tied to this connection. Those of a client of 0.5.0 are grouped by witness: another member,
     /// to which it keeps a second connection for the same leases.
-    pub(super) holds: Mutex<SmallMap<Option<NodeId>, ConnectionLeases>>,
+    pub(super) holds: Mutex<BTreeMap<Option<NodeId>, ConnectionLeases>>,
     /// The client's watches, keyed by the ids that the client gave them. Each value is the id of the watch's
     /// pending request to the replica.
     pub(super) watches: Mutex<BTreeMap<u64, RequestId>>,
@@ -213,7 +212,7 @@ impl ServedConnection {
             // The client has a new witness. Forget each earlier witness whose lease attachments are all outdated.
             holds.retain(|_, held| held.iter().any(|(lease, attachment)| !is_outdated(lease, attachment)));
         }
-        holds.get_or_default(other).insert(lease, attachment, is_outdated);
+        holds.entry(other).or_default().insert(lease, attachment, is_outdated);
         locked(&self.lease_count).add(lease, attachment, replica);
     }
 

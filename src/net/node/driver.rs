@@ -11,6 +11,7 @@ mod reads;
 mod report;
 mod wall_clock;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, PoisonError, mpsc};
@@ -18,7 +19,6 @@ use std::time::Duration;
 
 use coterie_core::base::executor::{Executor, ExecutorTask};
 use coterie_core::base::id::{NodeId, RequestId};
-use coterie_core::base::maps::{LookupSet, SmallMap};
 use coterie_core::base::protocol::Application;
 use coterie_core::base::random::Random;
 use coterie_core::base::time::Instant;
@@ -88,15 +88,15 @@ pub(super) struct MemberWork {
     /// The greatest size of the store since memory was last returned to the system, in bytes.
     largest: u64,
     /// For each member, a snapshot that it needs but cannot read because the snapshot's version is too new.
-    too_new: SmallMap<NodeId, SnapshotId>,
+    too_new: BTreeMap<NodeId, SnapshotId>,
     /// The members of other clusters that have connected. Their messages are dropped.
-    foreign: LookupSet<NodeId>,
+    foreign: BTreeSet<NodeId>,
     /// Peers that mistake this member for an earlier one with the same name. Ignored once this member is in a cluster.
-    mistaken: LookupSet<NodeId>,
+    mistaken: BTreeSet<NodeId>,
     /// Whether a peer of this cluster has completed a handshake since the start.
     has_met_peer: bool,
     /// Each peer's handshake message, keyed by the peer's name. Kept until the cluster is formed.
-    met: SmallMap<String, Hello>,
+    met: BTreeMap<String, Hello>,
     membership: Arc<Membership>,
     failure: Option<MemberFailure>,
     closing: Option<ClosingStage>,

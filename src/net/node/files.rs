@@ -1,12 +1,12 @@
 //! The write-ahead log's directory on a real disk.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coterie_core::base::maps::SmallMap;
 use coterie_core::base::wal::{DirectoryAccess, FileAction, FileError, FileErrorReason, HighWater};
 use crossbeam_channel::Sender;
 
@@ -23,7 +23,7 @@ use crate::system::files::{
 pub(super) struct WalFiles {
     path: PathBuf,
     /// The files that are open for writing, usually one or two.
-    open: SmallMap<String, OpenSegment>,
+    open: BTreeMap<String, OpenSegment>,
     /// The channel to the snapshot thread, which removes files so that the write-ahead log need not wait for that.
     pub(super) remover: Option<Sender<SnapshotJob>>,
     reserve: Arc<Reserve>,
@@ -52,7 +52,7 @@ const HIGH_WATER: &str = "newest";
 
 impl WalFiles {
     pub(super) const fn new(path: PathBuf, reserve: Arc<Reserve>) -> Self {
-        Self { path, open: SmallMap::new(), remover: None, reserve, high_water: None }
+        Self { path, open: BTreeMap::new(), remover: None, reserve, high_water: None }
     }
 
     fn segment(&mut self, name: &str) -> io::Result<&mut OpenSegment> {

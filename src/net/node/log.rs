@@ -2,10 +2,9 @@
 //! also kept in memory for `coterie logs`.
 
 use std::cell::{Cell, RefCell};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use coterie_core::base::maps::SmallMap;
 use coterie_core::base::time::Instant;
 
 use super::clock;
@@ -37,7 +36,7 @@ pub(super) struct MemberLog {
     records: RefCell<[VecDeque<MemberRecord>; 4]>,
     next: Cell<u64>,
     /// When [`MemberLog::once`] last logged each text.
-    recent: RefCell<SmallMap<String, Instant>>,
+    recent: RefCell<BTreeMap<String, Instant>>,
 }
 
 /// The maximum number of records kept per level, and the maximum number of texts in `recent`.

@@ -15,7 +15,6 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use coterie_core::base::id::NodeId;
-use coterie_core::base::maps::{LookupSet, SmallMap};
 use coterie_core::base::protocol::PeerLink;
 use coterie_core::base::random::Random;
 use coterie_core::base::time::Instant;
@@ -55,7 +54,7 @@ pub(super) struct MemberNetwork {
     own: RefCell<Hello>,
     config: Config,
     /// For each member, the protocol version from the latest handshake, and the time when that version last changed.
-    versions: RefCell<SmallMap<NodeId, (u16, Instant)>>,
+    versions: RefCell<BTreeMap<NodeId, (u16, Instant)>>,
     /// The oldest protocol version that a peer may speak. It rises with the log's semantics version.
     pub(super) version_min: Cell<u16>,
     /// The cluster's identity, or 0 if this member has never learned it.
@@ -65,16 +64,16 @@ pub(super) struct MemberNetwork {
     secret_tls: Option<SecretTls>,
     shared: Arc<MemberShared>,
     /// The known members with their names and addresses, by id. This member is always among them.
-    address_book: RefCell<SmallMap<NodeId, KnownMember>>,
+    address_book: RefCell<BTreeMap<NodeId, KnownMember>>,
     /// The membership according to the log.
     members: RefCell<Arc<Membership>>,
     /// The peers that this member dials, by name.
-    peers: RefCell<SmallMap<String, Rc<DialledPeer>>>,
-    by_id: RefCell<SmallMap<NodeId, Rc<DialledPeer>>>,
+    peers: RefCell<BTreeMap<String, Rc<DialledPeer>>>,
+    by_id: RefCell<BTreeMap<NodeId, Rc<DialledPeer>>>,
     /// For each peer, the signal that ends its latest incoming connection.
-    incoming: RefCell<SmallMap<NodeId, Rc<Notify>>>,
+    incoming: RefCell<BTreeMap<NodeId, Rc<Notify>>>,
     /// The peers whose latest incoming connection has ended as it does when their process exits.
-    hung_up: RefCell<LookupSet<NodeId>>,
+    hung_up: RefCell<BTreeSet<NodeId>>,
     handshakes: Cell<usize>,
     /// The connected clients, numbered in the order of their arrival.
     pub(super) clients: RefCell<BTreeMap<u64, Arc<ServedConnection>>>,
@@ -387,7 +386,7 @@ impl MemberNetwork {
             return;
         }
         let wanted: Vec<KnownMember> = members.each().filter_map(|id| self.find(id)).collect();
-        let names: LookupSet<&str> = wanted.iter().map(|known| known.name.as_str()).collect();
+        let names: BTreeSet<&str> = wanted.iter().map(|known| known.name.as_str()).collect();
         let is_member = members.contains(self.own.borrow().id);
         self.peers.borrow_mut().retain(|name, peer| {
             // A member that was removed from the cluster keeps its last known peers, because it receives no
@@ -398,7 +397,7 @@ impl MemberNetwork {
             }
             keep
         });
-        for known in &wanted {
+        for known in wanted {
             self.dial(&known.name, &known.address, Some(known.id));
         }
         let peers = self.peers.borrow();

@@ -5,13 +5,13 @@
 //! key if the balancer uses keys, and otherwise picks the least busy address. Backends are numbered by slot: in this
 //! module, slot `2 * n` is the balancer's slot `n`, and slot `2 * n + 1` is the resolved address with index `n`.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use coterie_core::balance::{BackendIndex, RequestOutcome};
-use coterie_core::base::maps::SmallMap;
 use tokio::net::lookup_host;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -19,7 +19,7 @@ use super::endpoints::{authority, within};
 use super::{Choice, Chooser, locked};
 
 /// Maps each host name to the result of its last successful lookup. All routes share the map, so it survives a reload.
-pub(super) type Names = Mutex<SmallMap<Arc<str>, Vec<IpAddr>>>;
+pub(super) type Names = Mutex<BTreeMap<Arc<str>, Vec<IpAddr>>>;
 
 pub(super) struct Addresses {
     pub(super) chooser: Arc<dyn Chooser>,

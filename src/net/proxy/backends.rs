@@ -1,5 +1,6 @@
 //! Chooses among a balancer's backends for each request, and tracks which backends are unhealthy.
 
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::io;
 use std::pin::pin;
@@ -9,7 +10,6 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use coterie_core::balance::{BackendIndex, RequestOutcome, cell};
-use coterie_core::base::maps::SmallMap;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -46,7 +46,7 @@ enum Doubt {
 }
 
 /// Maps a backend's slot and a reason to avoid that backend to the backend's address.
-type Doubts = SmallMap<(BackendIndex, Doubt), Arc<str>>;
+type Doubts = BTreeMap<(BackendIndex, Doubt), Arc<str>>;
 
 pub(super) struct Backends {
     addresses: Addresses,
@@ -249,7 +249,7 @@ impl Backends {
                 });
             }
         }
-        let in_service: SmallMap<_, _> = self.addresses.all().into_iter().collect();
+        let in_service: BTreeMap<_, _> = self.addresses.all().into_iter().collect();
         for (slot, entry) in (0..).zip(locked(&self.table).iter_mut()) {
             match entry {
                 Some(backend) if is_same(in_service.get(&slot), &backend.address) => backend.tidy(),

@@ -12,6 +12,7 @@
 //! third less CPU time than parsing and rebuilding each message.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -21,7 +22,6 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use coterie_core::balance::{BackendIndex, LayerView, RequestOutcome};
-use coterie_core::base::maps::LookupSet;
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -475,7 +475,7 @@ async fn maintain(state: Arc<ProxyState>) {
         let routes = locked(&state.routes);
         routes.iter().for_each(|route| route.backends.maintain());
         let names = routes.iter().flat_map(|route| route.backends.names());
-        let in_service: LookupSet<_> = names.map(|(_, name)| name).collect();
+        let in_service: BTreeSet<_> = names.map(|(_, name)| name).collect();
         locked(&state.dialer.names).retain(|name, _| in_service.contains(name));
     }
 }

@@ -7,7 +7,6 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use coterie_core::base::maps::LookupSet;
 use rustls::client::WebPkiServerVerifier;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::{self, PemObject};
@@ -271,7 +270,7 @@ impl PemSource {
         // the list against both keys, and refuse all certificates of the authority that did not sign it.
         let has_namesakes = |issuer: Option<&[u8]>| {
             let named = roots.roots.iter().filter(|root| Some(&*root.subject) == issuer);
-            named.map(|root| &*root.subject_public_key_info).collect::<LookupSet<_>>().len() > 1
+            named.map(|root| &*root.subject_public_key_info).collect::<BTreeSet<_>>().len() > 1
         };
         let label = b"BEGIN X509 CRL";
         // Detect DER data by its first two bytes, a pair that never occurs in ASCII text.

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use coterie_core::base::maps::LookupMap;
 use coterie_core::verification::check::linearizability::{
     Counter, CounterAction, Lock, LockAction, Model, NOTHING, Operation, Queue, QueueAction, Register,
     RegisterAction, SequenceKind, Sequences, Set, SetAction, ValueNumber,
@@ -263,7 +262,7 @@ impl Rows<'_> {
     pub(super) fn set(&self) -> PyResult<Prepared<Set>> {
         self.check_names("set", &["add", "remove", "contains", "read", "insert", "discard", "get"])?;
         let mut seen = Vec::new();
-        let mut numbers = LookupMap::new();
+        let mut numbers = BTreeMap::new();
         let operations = self.operations(|record| {
             Ok(match self.name(record) {
                 "add" | "insert" => SetAction::Insert(record.value, self.truth(record)),
@@ -277,7 +276,7 @@ impl Rows<'_> {
                 _ if !record.is_answered() => SetAction::Members(0),
                 _ => {
                     // Equal results share one list of members, which is sorted only once.
-                    let number = *numbers.get_or_insert_with(record.result, || seen.len());
+                    let number = *numbers.entry(record.result).or_insert(seen.len());
                     if number == seen.len() {
                         seen.push(self.elements(record.result)?);
                     }

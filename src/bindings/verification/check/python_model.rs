@@ -1,6 +1,7 @@
 //! A model written in Python. Its states are interned as numbers, and the results of its `step` method are cached.
 
-use coterie_core::base::maps::LookupMap;
+use std::collections::BTreeMap;
+
 use coterie_core::verification::check::linearizability::{Model, StateNumber, ValueNumber};
 use pyo3::prelude::*;
 use pyo3::types::{PyString, PyTuple};
@@ -32,10 +33,10 @@ pub(super) struct PythonModel {
     unknown: Py<PyAny>,
     states: InternedValues,
     actions: Vec<ModelAction>,
-    by_content: LookupMap<ModelInput, u32>,
+    by_content: BTreeMap<ModelInput, u32>,
     /// Cached results of `step`. Maps a state and an action to the next state, or to `None` if the model refuses the
     /// action.
-    step_cache: LookupMap<(StateNumber, u32), Option<StateNumber>>,
+    step_cache: BTreeMap<(StateNumber, u32), Option<StateNumber>>,
     raised: Option<PyErr>,
 }
 
@@ -55,8 +56,8 @@ impl PythonModel {
             // The initial state gets the number 0, with which the search begins.
             states: InternedValues::new(&model.call_method0("initial")?)?,
             actions: Vec::new(),
-            by_content: LookupMap::new(),
-            step_cache: LookupMap::new(),
+            by_content: BTreeMap::new(),
+            step_cache: BTreeMap::new(),
             raised: None,
         })
     }

@@ -53,7 +53,7 @@ pub struct HighWater {
 }
 
 /// The kind of an operation on files.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FileAction {
     /// [`DirectoryAccess::list`].
     List,

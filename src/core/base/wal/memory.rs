@@ -1,12 +1,11 @@
 //! A simulated directory in memory, which loses data in a crash as a real disk does.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
 use super::segment::{SECTOR, sectors};
 use super::{DirectoryAccess, FileAction, FileError, FileErrorReason, HighWater};
-use crate::base::maps::{LookupSet, SmallMap};
 
 /// An in-memory directory that simulates disk faults. It tracks which data is durable and which is not synced
 /// yet.
@@ -15,11 +14,11 @@ use crate::base::maps::{LookupSet, SmallMap};
 /// generator will do: `memory.crash(|bound| random.below(bound))`.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryFiles {
-    files: SmallMap<FileId, MemoryFile>,
+    files: BTreeMap<FileId, MemoryFile>,
     /// The directory entries that survive a power failure.
-    durable: SmallMap<String, FileId>,
+    durable: BTreeMap<String, FileId>,
     /// The current directory entries.
-    names: SmallMap<String, FileId>,
+    names: BTreeMap<String, FileId>,
     /// The directory's changes since its last sync: `(name, Some(file))` for a creation, and `(name, None)`
     /// for a removal.
     name_changes: Vec<(String, Option<FileId>)>,
@@ -29,8 +28,8 @@ pub struct MemoryFiles {
     last_file_id: u64,
     preallocates: bool,
     capacity: Option<u64>,
-    failing: LookupSet<FileAction>,
-    ignored: LookupSet<FileAction>,
+    failing: BTreeSet<FileAction>,
+    ignored: BTreeSet<FileAction>,
     operations: u64,
     halts_at: Option<u64>,
 }
@@ -124,7 +123,7 @@ impl MemoryFiles {
     pub fn lose_end(&mut self, mut below: impl FnMut(u64) -> u64) {
         let Some((name, id)) = self.names.last_key_value() else { return };
         let name = name.clone();
-        let file = self.files.get_or_default(*id);
+        let file = self.files.entry(*id).or_default();
         let from = if below(4) == 0 { 0 } else { below(file.bytes.len() as u64 + 1) };
         match below(4) {
             0 => {
@@ -193,7 +192,7 @@ impl MemoryFiles {
     /// Cancels [`MemoryFiles::halt_after`] and [`MemoryFiles::fail_next`].
     pub fn resume(&mut self) {
         self.halts_at = None;
-        self.failing = LookupSet::new();
+        self.failing.clear();
     }
 
     /// Returns the number of operations that were tried so far.

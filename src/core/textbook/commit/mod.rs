@@ -20,14 +20,13 @@
 //! Two-phase commit is safe even if messages are lost or late. Three-phase commit is safe only if every
 //! message arrives and is answered within [`CommitSettings::delay`]: **a partition breaks it**.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use coterie_macros::{Describe, Wire};
 
 use super::{peers, send_durably};
 use crate::base::id::{NodeId, RequestId};
-use crate::base::maps::SmallMap;
 use crate::base::protocol::{Outbox, Promises, Protocol, planted};
 use crate::base::random::Random;
 use crate::base::time::Instant;
@@ -212,7 +211,7 @@ pub struct Commit {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct CommitRound {
-    heard: SmallMap<NodeId, (CommitState, bool)>,
+    heard: BTreeMap<NodeId, (CommitState, bool)>,
     /// Whether this member has told the others to get ready. If so, it commits at the end of the round.
     commits: bool,
 }

@@ -37,7 +37,6 @@ pub use liar::{LedgerLiar, LedgerMember};
 
 use super::{NotAMember, peers};
 use crate::base::id::{NodeId, RequestId};
-use crate::base::maps::{LookupMap, LookupSet};
 use crate::base::protocol::{Outbox, Promises, Protocol, planted};
 use crate::base::random::Random;
 use crate::base::time::Instant;
@@ -158,10 +157,10 @@ pub struct Ledger {
     /// The ids of the final blocks.
     chain: Vec<BlockId>,
     /// The entries of the final blocks, each with its height.
-    written: LookupMap<LedgerEntry, u64>,
+    written: BTreeMap<LedgerEntry, u64>,
     /// The entries that are not final.
     pending: BTreeSet<LedgerEntry>,
-    asked: LookupMap<LedgerEntry, Vec<RequestId>>,
+    asked: BTreeMap<LedgerEntry, Vec<RequestId>>,
     is_timing: bool,
     questions: usize,
 }
@@ -180,9 +179,9 @@ impl Ledger {
             votes: BTreeMap::new(),
             given: BTreeMap::new(),
             chain: Vec::new(),
-            written: LookupMap::new(),
+            written: BTreeMap::new(),
             pending: BTreeSet::new(),
-            asked: LookupMap::new(),
+            asked: BTreeMap::new(),
             is_timing: false,
             questions: 0,
         }
@@ -456,7 +455,7 @@ impl Ledger {
     /// block was skipped, and no entry would appear twice in the chain.
     fn may_follow(&self, block: &LedgerBlock) -> bool {
         let Some(branch) = self.branch(&block.parent) else { return false };
-        let mut seen: LookupSet<&LedgerEntry> = branch.iter().flat_map(|block| &block.entries).collect();
+        let mut seen: BTreeSet<&LedgerEntry> = branch.iter().flat_map(|block| &block.entries).collect();
         block.parent.height < block.height
             // The height of a final block never gets a skip certificate, so no later block can bypass a final block.
             && (block.parent.height + 1..block.height)
@@ -605,7 +604,7 @@ impl Protocol for Ledger {
             for peer in peers(self.keys.members.keys(), self.id) {
                 out.send(peer, LedgerMessage::Entries(vec![entry.clone()]));
             }
-            self.asked.get_or_default(entry.clone()).push(id);
+            self.asked.entry(entry.clone()).or_default().push(id);
             self.pending.insert(entry);
             self.advance(now, out);
         }

@@ -11,7 +11,7 @@
 //! a higher ballot after a random pause, so that proposers do not keep interrupting each other. Any minority
 //! may crash, and messages may be lost, duplicated, delayed and reordered.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,7 +19,6 @@ use coterie_macros::{Describe, Wire};
 
 use super::{NotAMember, peers};
 use crate::base::id::{NodeId, RequestId};
-use crate::base::maps::SmallMap;
 use crate::base::protocol::{Outbox, Promises, Protocol, planted};
 use crate::base::quorum::majority;
 use crate::base::random::Random;
@@ -158,7 +157,7 @@ pub struct Paxos {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct PaxosAttempt {
     ballot: Ballot,
-    prepared: SmallMap<NodeId, Option<AcceptedValue>>,
+    prepared: BTreeMap<NodeId, Option<AcceptedValue>>,
     /// The proposed value, once a majority has promised.
     value: Option<Bytes>,
     accepted: BTreeSet<NodeId>,

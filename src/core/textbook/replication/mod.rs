@@ -14,7 +14,7 @@
 //! **The next view** must have a greater epoch, which no other view shares. Its primary must have been a member of
 //! every view since the last one that completed a request, including that one. It then has every acknowledged write.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,7 +22,6 @@ use coterie_macros::{Describe, Wire};
 
 use super::send_durably;
 use crate::base::id::{NodeId, RequestId};
-use crate::base::maps::SmallMap;
 use crate::base::protocol::{Outbox, Promises, Protocol, planted};
 use crate::base::random::Random;
 use crate::base::time::Instant;
@@ -152,7 +151,7 @@ pub struct Replication {
     version: WriteVersion,
     value: Bytes,
     /// For each member, the number of the last write that it has confirmed in this view.
-    held: SmallMap<NodeId, u64>,
+    held: BTreeMap<NodeId, u64>,
     waiting: VecDeque<PendingWrite>,
     is_set: bool,
     #[cfg(feature = "mutants")]
@@ -241,7 +240,7 @@ impl Replication {
     fn hear_held(&mut self, from: NodeId, version: WriteVersion, out: &mut Outbox<Self>) {
         let is_member = from == self.id || self.view.backups.contains(&from);
         if self.is_primary() && is_member && version.epoch == self.view.epoch && version <= self.version {
-            let held = self.held.get_or_default(from);
+            let held = self.held.entry(from).or_default();
             *held = version.number.max(*held);
             self.answer(out);
         }

@@ -5,11 +5,12 @@
 //! entry and all entries before it. If two logs have the same chain hash at an index, they are equal up to
 //! that index. So each rule costs one comparison per entry.
 
+use std::collections::BTreeMap;
+
 use smallvec::SmallVec;
 
 use super::{Checked, Violation, ensure};
 use crate::base::id::NodeId;
-use crate::base::maps::SmallMap;
 
 /// An entry of a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,8 +25,8 @@ pub struct LogEntryDigest {
 #[derive(Clone, Debug, Default)]
 pub struct ConsensusChecker {
     /// For each term, the member that was elected and its incarnation at the time.
-    elected: SmallMap<u64, (NodeId, u32)>,
-    members: SmallMap<NodeId, MemberLog>,
+    elected: BTreeMap<u64, (NodeId, u32)>,
+    members: BTreeMap<NodeId, MemberLog>,
     /// For each index, all entries that have been seen at that index.
     known: Vec<Versions>,
     /// The committed entry at each index.
@@ -105,7 +106,7 @@ impl ConsensusChecker {
     /// Records that `leader` was elected in `term`. Checks that the term has no other leader, and that the newest
     /// leader has all committed entries.
     pub fn elected(&mut self, leader: NodeId, term: u64) -> Checked {
-        let member = self.members.get_or_default(leader);
+        let member = self.members.entry(leader).or_default();
         // Compare the incarnation as well as the id. If a member wins the same term again after a crash, it
         // may have forgotten entries that it had sent in that term.
         if let Some(&(other, incarnation)) = self.elected.get(&term)
@@ -129,12 +130,12 @@ impl ConsensusChecker {
 
     /// Records that `member` does not lead any more.
     pub fn stepped_down(&mut self, member: NodeId) {
-        self.members.get_or_default(member).leads = None;
+        self.members.entry(member).or_default().leads = None;
     }
 
     /// Records that `member` crashed. Its log and its state are unknown until it has recovered.
     pub fn crashed(&mut self, member: NodeId) {
-        let member = self.members.get_or_default(member);
+        let member = self.members.entry(member).or_default();
         // Save the last acknowledged entry before the log is cleared. Its chain hash covers all earlier entries.
         member.owed = member.at(member.acknowledged).map(|(_, chain)| (member.acknowledged, chain));
         member.leads = None;
@@ -145,7 +146,7 @@ impl ConsensusChecker {
 
     /// Records that `member` has told others that its log is durable up to `index`.
     pub fn acknowledged(&mut self, member: NodeId, index: u64) {
-        let member = self.members.get_or_default(member);
+        let member = self.members.entry(member).or_default();
         // Keep the maximum, because the answer to a repeated message may acknowledge a lower index than before.
         member.acknowledged = member.acknowledged.max(index.min(member.last()));
     }
@@ -187,7 +188,7 @@ impl ConsensusChecker {
         entries: impl IntoIterator<Item = LogEntryDigest>,
     ) -> Checked {
         let base_entry = (base_term, self.snapshot_chain(member, base, base_term)?);
-        let state = self.members.get_or_default(member);
+        let state = self.members.entry(member).or_default();
         let owed = state.owed.take();
         *state = MemberLog { base, base_entry, log: Vec::new(), applied: base, leads: None, ..*state };
         // Treat the recovered entries as an append, so that the log matching check also covers them.
@@ -210,7 +211,7 @@ impl ConsensusChecker {
         first: u64,
         entries: impl IntoIterator<Item = LogEntryDigest>,
     ) -> Checked {
-        let state = self.members.get_or_default(member);
+        let state = self.members.entry(member).or_default();
         let oldest = state.base + 1;
         let last = state.last();
         let detail = || format!("{member:?} has the entries {oldest} to {last}, and writes from {first} on");
@@ -243,7 +244,7 @@ impl ConsensusChecker {
     pub fn restored(&mut self, member: NodeId, last: u64, term: u64) -> Checked {
         // This call only validates the snapshot. The log stays as it was recovered.
         self.snapshot_chain(member, last, term)?;
-        let state = self.members.get_or_default(member);
+        let state = self.members.entry(member).or_default();
         state.applied = state.applied.max(last);
         Ok(())
     }
@@ -251,7 +252,7 @@ impl ConsensusChecker {
     /// Records that `member` dropped its log through index `last` (of term `term`), because a snapshot covers it.
     pub fn compacted(&mut self, member: NodeId, last: u64, term: u64) -> Checked {
         let chain = self.snapshot_chain(member, last, term)?;
-        self.members.get_or_default(member).rebase(last, term, chain);
+        self.members.entry(member).or_default().rebase(last, term, chain);
         Ok(())
     }
 
@@ -262,7 +263,7 @@ impl ConsensusChecker {
         first: u64,
         entries: impl IntoIterator<Item = LogEntryDigest>,
     ) -> Checked {
-        let state = self.members.get_or_default(member);
+        let state = self.members.entry(member).or_default();
         let detail = || format!("{member:?} has applied index {}, and then applies {first}", state.applied);
         ensure(first == state.applied + 1, "applied in order", detail)?;
         let committed_before = self.committed.len();

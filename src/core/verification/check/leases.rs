@@ -4,11 +4,11 @@
 //! All times are simulated time. The members' clocks run at different speeds, and the members allow for that.
 //! The checker reports a violation only if no clock within 10 % of the correct speed can explain it.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::{Checked, Violation, ensure};
 use crate::base::id::NodeId;
-use crate::base::maps::SmallMap;
 use crate::base::time::Instant;
 
 /// The maximum error of a clock's speed, as a divisor: 10 means 10 %. Leases are not safe with a larger error.
@@ -17,9 +17,9 @@ const DRIFT: u32 = 10;
 /// Checks leases.
 #[derive(Clone, Debug, Default)]
 pub struct LeaseChecker {
-    granted: SmallMap<NodeId, GrantedLease>,
+    granted: BTreeMap<NodeId, GrantedLease>,
     /// For each leader, its term and the earliest time at which it may stop relying on its lease.
-    counted: SmallMap<NodeId, (u64, Instant)>,
+    counted: BTreeMap<NodeId, (u64, Instant)>,
     /// Leaders have given up all leases that were granted up to this `(term, round)`.
     ended: (u64, u64),
 }
@@ -49,7 +49,7 @@ impl LeaseChecker {
         // Clock drift makes the end of the promise uncertain, so both bounds are lenient. A member may vote
         // from the earliest possible end, and a leader may rely on the lease until the latest possible end.
         let fresh = GrantedLease { given, binds_until: at + length, ends: at + whole + whole / DRIFT };
-        let granted = self.granted.get_or_insert_with(member, || fresh);
+        let granted = self.granted.entry(member).or_insert(fresh);
         // A later grant never shortens an earlier one.
         granted.given = granted.given.max(given);
         granted.binds_until = granted.binds_until.max(fresh.binds_until);

@@ -4,16 +4,17 @@
 //! state it saw. So checking takes one lookup per request, whereas a search for an order that explains all answers
 //! would take exponential time.
 
+use std::collections::BTreeMap;
+
 use smallvec::SmallVec;
 
 use super::{Checked, Violation, ensure};
-use crate::base::maps::LookupMap;
 
 /// Checks commands and read requests as they happen. The caller identifies each command by a number, and uses
 /// the same number for every request that carries the command.
 #[derive(Clone, Debug, Default)]
 pub struct RequestChecker {
-    commands: LookupMap<u64, JudgedCommand>,
+    commands: BTreeMap<u64, JudgedCommand>,
     /// The latest state that any client has seen, identified by a log index or a revision.
     seen: u64,
     reads: u64,
@@ -35,21 +36,21 @@ impl RequestChecker {
     /// Records a request for `command`. If `once` is set, further requests are retries, and the command may
     /// take effect only once.
     pub fn asked(&mut self, command: u64, once: bool) {
-        let state = self.commands.get_or_default(command);
+        let state = self.commands.entry(command).or_default();
         state.asked = if once { 1 } else { state.asked + 1 };
         state.open += 1;
     }
 
     /// Records that `command` takes effect at `index`. Call this when the first member applies that entry.
     pub fn applied(&mut self, command: u64, index: u64) -> Checked {
-        let state = self.commands.get_or_default(command);
+        let state = self.commands.entry(command).or_default();
         state.applied.push(index);
         state.check()
     }
 
     /// Records that a request for `command` was refused: it has not taken effect and never will.
     pub fn refused(&mut self, command: u64) -> Checked {
-        let state = self.commands.get_or_default(command);
+        let state = self.commands.entry(command).or_default();
         // Check again, because the refused command may already have been applied, which is a violation.
         state.open = state.open.saturating_sub(1);
         state.check()

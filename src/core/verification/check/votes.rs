@@ -1,14 +1,15 @@
 //! Checks that a member votes at most once per term, even across restarts (Raft thesis §3.4).
 
+use std::collections::BTreeMap;
+
 use super::{Checked, Violation, ensure};
 use crate::base::id::NodeId;
-use crate::base::maps::SmallMap;
 
 /// Checks the votes of the members.
 #[derive(Clone, Debug, Default)]
 pub struct VoteChecker {
     /// For each member, the term and the candidate of the latest vote that it has sent.
-    given: SmallMap<NodeId, (u64, NodeId)>,
+    given: BTreeMap<NodeId, (u64, NodeId)>,
     latest: Option<NodeId>,
 }
 

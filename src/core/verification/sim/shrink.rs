@@ -9,13 +9,13 @@
 //! A change is kept only if the run fails no later than before, so the time to the failure only decreases. Some passes
 //! shorten that time directly, by moving all faults earlier together. Faults that begin after the failure are removed.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::faults::{Fault, FaultKind, FaultPlan, Links};
 use super::latency::nanos;
 use super::trace::of_debug;
 use crate::base::id::NodeId;
-use crate::base::maps::LookupSet;
 use crate::base::random::Random;
 use crate::base::time::Instant;
 
@@ -60,7 +60,7 @@ pub fn shrink(
         trial,
         trials: 0,
         stopped: false,
-        tried: LookupSet::new(),
+        tried: BTreeSet::new(),
         // Seed the generator from the plan, so that the same failure always shrinks to the same result.
         random: Random::new(of_debug(&plan.faults)),
     };
@@ -80,7 +80,7 @@ struct Shrinker<T> {
     trials: u64,
     stopped: bool,
     /// The digests of the `(plan, time limit)` pairs that did not reproduce the failure.
-    tried: LookupSet<u64>,
+    tried: BTreeSet<u64>,
     random: Random,
 }
 

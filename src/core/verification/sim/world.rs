@@ -5,7 +5,7 @@ mod injection;
 mod lifecycle;
 mod run;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use super::clock::Clock;
@@ -21,7 +21,6 @@ use super::statistics::WorldStatistics;
 use super::trace::{Fingerprint, Trace, TraceDigest, TraceVerb};
 use crate::base::describe::Describe as _;
 use crate::base::id::{NodeId, RequestId};
-use crate::base::maps::{LookupMap, SmallMap};
 use crate::base::protocol::{Outbox, PeerLink, Protocol};
 use crate::base::random::{GOLDEN, Random, mix};
 use crate::base::time::Instant;
@@ -48,7 +47,7 @@ pub struct World<
     plan: FaultPlan,
     /// The active faults, keyed by their index in the plan. A target such as "the current leader" is resolved
     /// when the fault begins, and the result is stored here.
-    active: SmallMap<usize, FaultKind>,
+    active: BTreeMap<usize, FaultKind>,
     sync: Draw,
     apply: Draw,
     /// The poll interval minus one. A process polls at each time `t` with `t & poll_mask == phases[node] & poll_mask`.
@@ -64,7 +63,7 @@ pub struct World<
     host_requests: u64,
     /// The id of the last message. It wraps around, long after any trace has dropped the earlier message.
     last_message: u32,
-    answers: LookupMap<RequestId, Result<P::Answer, P::Error>>,
+    answers: BTreeMap<RequestId, Result<P::Answer, P::Error>>,
     outbox: Outbox<P>,
     digest: TraceDigest,
     pub(super) trace: Trace,
@@ -227,7 +226,7 @@ where
             clocks: (0..members).map(|index| clock(&settings, index)).collect(),
             links: LinkTable::new(&settings.network, members as usize, stream(seed, RandomStream::Links, 0)),
             plan: FaultPlan::none(),
-            active: SmallMap::new(),
+            active: BTreeMap::new(),
             sync: settings.disk.sync.into(),
             apply: settings.apply.into(),
             poll_mask,
@@ -242,7 +241,7 @@ where
             requests: Vec::new(),
             host_requests: 0,
             last_message: 0,
-            answers: LookupMap::new(),
+            answers: BTreeMap::new(),
             outbox: Outbox::new(),
             digest: TraceDigest::default(),
             trace: Trace::new(settings.trace_rows, settings.record),

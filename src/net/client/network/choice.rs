@@ -4,10 +4,8 @@
 //! unless only another cluster answers where its own used to be. A cluster that has no leader, and has not served the
 //! client yet, also yields to a restored member at one of its addresses.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use coterie_core::base::maps::SmallMap;
-use coterie_core::base::sort::sort_few_by_key;
 use coterie_core::store::Revision;
 
 use super::dialling::OpenConnection;
@@ -30,7 +28,7 @@ pub(super) enum Affiliation {
 /// A member names the identity 0 until it has first learned one, and in earlier releases also while it restarts. Such
 /// members share one entry. They may belong to any cluster, so they are never taken for proof of a second one.
 #[derive(Default)]
-pub(super) struct Candidates(SmallMap<u64, Candidate>);
+pub(super) struct Candidates(BTreeMap<u64, Candidate>);
 
 struct Candidate {
     line: OpenConnection,
@@ -104,7 +102,7 @@ impl Candidates {
     /// equally many.
     pub(super) fn choose(self) -> Option<Result<(OpenConnection, BTreeSet<String>), String>> {
         let mut candidates: Vec<Candidate> = self.0.into_values().collect();
-        sort_few_by_key(&mut candidates, |candidate| (candidate.addresses.len(), candidate.has_identity()));
+        candidates.sort_by_key(|candidate| (candidate.addresses.len(), candidate.has_identity()));
         let best = candidates.pop()?;
         if best.has_identity()
             && let Some(next) = candidates.into_iter().rfind(Candidate::has_identity)

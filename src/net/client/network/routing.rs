@@ -1,10 +1,9 @@
 //! Decides from a member's list of the members whether the client should move to another one.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use coterie_core::base::id::NodeId;
-use coterie_core::base::maps::{LookupSet, SmallMap};
-use coterie_core::base::sort::sort_few_by_key;
 use coterie_core::base::time::Instant;
 use coterie_core::replica::asks::{MemberAnswer, MemberInfo, MemberResult};
 
@@ -31,7 +30,7 @@ pub(super) struct Outage {
     pub(super) since: Instant,
     /// For each member that has had no leader, when it may be dialled again. The pauses grow with the outage, so that a
     /// member without a majority is not kept busy with handshakes.
-    dial_at: SmallMap<String, Instant>,
+    dial_at: BTreeMap<String, Instant>,
 }
 
 impl Outage {
@@ -47,7 +46,7 @@ pub(super) struct Preference {
     /// Whether the client follows the leader, whatever it was given.
     pub(super) needs_leader: bool,
     /// The members that have answered at the given addresses. They may advertise other ones.
-    reached: LookupSet<NodeId>,
+    reached: BTreeSet<NodeId>,
     /// While the client is away from its observers: when it has left or last tried to return, and the pause after that.
     away: Option<(Instant, Duration)>,
 }
@@ -107,7 +106,7 @@ impl NetworkTask {
         locked(&self.shared.trouble).leaderless = None;
         if probe.has_failed {
             let mut addresses = self.addresses_to_leave(address);
-            sort_few_by_key(&mut addresses, |it| !self.endpoints.addresses.contains(it));
+            addresses.sort_by_key(|it| !self.endpoints.addresses.contains(it));
             return Some((Wanted::Serving, addresses));
         }
         if self.preference.is_for_observers(&members, &self.endpoints.addresses) {
@@ -148,15 +147,15 @@ impl NetworkTask {
         locked(&self.shared.trouble).leaderless = Some(format!("{} {missing}{caution}", here.address));
         let time = now();
         let mut addresses = self.addresses_to_leave(address);
-        let outage = self.outage.get_or_insert_with(|| Outage { since: time, dial_at: SmallMap::new() });
+        let outage = self.outage.get_or_insert_with(|| Outage { since: time, dial_at: BTreeMap::new() });
         let next = time + jittered(((time - outage.since) / 3).min(LEADERLESS_PAUSE_MAX), &mut self.random);
         // Behind a load balancer, the same address may lead to another member next time.
         addresses.retain(|other| {
             let is_due = outage.dial_at.get(other).is_none_or(|at| *at <= time);
             is_due && *other != here.address
         });
-        sort_few_by_key(&mut addresses, |it| outage.includes(it));
-        let dial_at = outage.dial_at.get_or_insert_with(address.to_owned(), || next);
+        addresses.sort_by_key(|it| outage.includes(it));
+        let dial_at = outage.dial_at.entry(address.to_owned()).or_insert(next);
         if *dial_at <= time && search.is_due() && self.leaderless > 1 {
             *dial_at = next;
         }

@@ -1,14 +1,13 @@
 //! The state that callers share with the client's thread: submitted requests, and the health of the
 //! connection.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use coterie_core::base::id::NodeId;
-use coterie_core::base::maps::SmallMap;
 use coterie_core::base::time::Instant;
 use coterie_core::replica::asks::MemberRequest;
 use coterie_core::store::Revision;
@@ -42,7 +41,7 @@ pub(super) struct SharedConnection {
 pub(super) struct ConnectionTrouble {
     pub(super) is_connected: bool,
     /// For each address, why the last attempt to connect to it failed.
-    pub(super) unreached: SmallMap<String, DialFailure>,
+    pub(super) unreached: BTreeMap<String, DialFailure>,
     /// Whether all addresses have failed since the last connection.
     pub(super) has_tried_all: bool,
     /// While no member answers, the time from which a slow network no longer explains that.
@@ -131,9 +130,7 @@ impl ConnectionTrouble {
         if self.is_connected {
             return self.leaderless.clone();
         }
-        if self.unreached.is_empty() {
-            return None;
-        }
+        self.unreached.first_key_value()?;
         let each: Vec<String> = self
             .unreached
             .iter()

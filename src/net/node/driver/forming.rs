@@ -8,7 +8,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use coterie_core::base::id::{NodeId, RequestId};
-use coterie_core::base::sort::sort_few_by_key;
 use coterie_core::raft::{Membership, RaftRequest, RaftRole, WEIGHT};
 use coterie_core::replica::ReplicaRequest;
 use coterie_core::store::{CALLERS_FROM, SEMANTICS};
@@ -345,7 +344,7 @@ impl Driver {
     /// Writes the members and their addresses to the identity file, if they have changed.
     pub(super) fn write_identity(&mut self) {
         let mut members = self.network.known();
-        sort_few_by_key(&mut members, |member| member.name.clone());
+        members.sort_by(|one, other| one.name.cmp(&other.name));
         // Keep this member's old address in the file until a peer knows the new one. This directory may be a copy,
         // so on its next start the member must check whether the original is still running at the old address.
         if !self.work.has_met_peer

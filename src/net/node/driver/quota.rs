@@ -4,12 +4,12 @@
 //! are applied under the *initial* quota. The data directory records that quota, and a new member adopts it
 //! from the peer that sends it the log.
 
+use std::collections::BTreeMap;
 use std::sync::LazyLock;
 use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::base::id::NodeId;
-use coterie_core::base::maps::SmallMap;
 use coterie_core::base::time::Instant;
 use coterie_core::raft::RaftRole;
 use coterie_core::replica::{Machine, ReplicaRequest, StateMachine};
@@ -44,7 +44,7 @@ pub(super) struct QuotaState {
     /// Until when that archiver counts as connected without its lock, which it releases while its storage fails.
     archiver_until: Instant,
     /// The initial quota of each peer: the one in force at the start of its log.
-    pub(super) initial: SmallMap<NodeId, u64>,
+    pub(super) initial: BTreeMap<NodeId, u64>,
 }
 
 impl Driver {

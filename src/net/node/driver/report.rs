@@ -1,10 +1,9 @@
 //! A member's report on itself, for `coterie doctor`, `coterie logs` and the metrics.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use coterie_core::base::id::NodeId;
-use coterie_core::base::maps::SmallMap;
 use coterie_core::base::time::Instant;
 use coterie_core::store::{Caller, write_json_text};
 use serde_json::{Value, json};
@@ -24,7 +23,7 @@ pub(super) struct Observations {
     /// When the last syncs ended, and how long they took.
     syncs: VecDeque<(Instant, Duration)>,
     /// When this member last heard from each peer.
-    pub(super) heard: SmallMap<NodeId, Instant>,
+    pub(super) heard: BTreeMap<NodeId, Instant>,
     reads: LatencyHistogram,
     writes: LatencyHistogram,
 }

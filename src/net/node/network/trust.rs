@@ -4,12 +4,12 @@
 //! identity changes, making the client reconnect is simpler than updating every copy.
 
 use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::base::id::NodeId;
-use coterie_core::base::maps::{LookupSet, SmallMap};
 use coterie_core::store::Caller;
 use tokio::sync::Notify;
 use tokio::time::sleep;
@@ -31,10 +31,10 @@ pub(super) struct MemberTrust {
     /// Whether this member has caught up with a majority since it started. Until then, it assumes roles may be enabled.
     knows_roles: Cell<bool>,
     /// For each member that this member has dialled, the owner of the certificate that it presented.
-    pub(super) dialled: RefCell<SmallMap<NodeId, CertificateOwner>>,
+    pub(super) dialled: RefCell<BTreeMap<NodeId, CertificateOwner>>,
     /// The ids of former members. They cannot be derived from the address book and the membership, because the
     /// address book may also list members that were added while this member was offline.
-    pub(super) removed: RefCell<LookupSet<NodeId>>,
+    pub(super) removed: RefCell<BTreeSet<NodeId>>,
     /// The initial members of a cluster restored from a backup. It may have roles enabled even before it is formed.
     expected: RefCell<Vec<KnownMember>>,
     /// Signals that open connections must be checked again.
@@ -79,10 +79,7 @@ impl MemberNetwork {
         // belongs to a former member.
         let members = self.members.borrow();
         let address_book = self.address_book.borrow();
-        self.trust
-            .removed
-            .borrow_mut()
-            .extend(address_book.keys().copied().filter(|id| !members.contains(*id)));
+        self.trust.removed.borrow_mut().extend(address_book.keys().filter(|id| !members.contains(**id)));
         self.trust.changed.notify_waiters();
     }
 

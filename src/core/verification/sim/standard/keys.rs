@@ -6,7 +6,6 @@ use bytes::Bytes;
 
 use super::super::host::SimulatedHost;
 use crate::base::id::NodeId;
-use crate::base::maps::SmallMap;
 use crate::base::protocol::{Application, Protocol};
 use crate::base::random::Random;
 use crate::raft::{Entries, Position, Raft, RaftEvent, RaftRequest, RunPayload, Snapshot, SnapshotId};
@@ -47,7 +46,7 @@ pub struct KeyWrites {
 }
 
 /// The disk of a [`KeyWrites`]: complete and partial snapshots.
-type KeySnapshots = SmallMap<SnapshotId, Vec<u8>>;
+type KeySnapshots = BTreeMap<SnapshotId, Vec<u8>>;
 
 impl KeyWrites {
     fn apply(&mut self, entries: &Entries) {
@@ -83,7 +82,7 @@ impl Application<Raft> for KeyWrites {
             RaftEvent::Restore(snapshot) | RaftEvent::Install(snapshot) => self.restore(&snapshot),
             RaftEvent::MakeSnapshot => return vec![self.make_snapshot()],
             RaftEvent::Write { snapshot, offset, data } => {
-                let stored = self.snapshots.get_or_default(snapshot.id);
+                let stored = self.snapshots.entry(snapshot.id).or_default();
                 // Ignore a chunk that is a duplicate or would leave a gap. The reply gives the offset from
                 // which to continue.
                 if offset == stored.len() as u64 {

@@ -1,5 +1,6 @@
 //! The checks for every simulation whose protocol contains Raft.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_64;
@@ -9,7 +10,6 @@ use super::super::host::ProcessView;
 use super::super::trace::{Fingerprint, ProcessRole, of_hash};
 use super::ByProcess;
 use crate::base::id::NodeId;
-use crate::base::maps::SmallMap;
 use crate::base::protocol::{Effect, Protocol};
 use crate::base::time::Instant;
 use crate::base::wire::value::WireValue;
@@ -30,7 +30,7 @@ pub struct RaftChecker {
     leases: LeaseChecker,
     roles: ByProcess<LastSeen>,
     /// For each member, the index of the log entry that set its current membership.
-    changed: SmallMap<NodeId, Index>,
+    changed: BTreeMap<NodeId, Index>,
 }
 
 /// The state of a member when it was last seen.

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use super::super::{Model, Operation, StateNumber, ValueNumber};
 use super::Earliest;
 use super::sequences::{SequenceKind, Sequences};
-use crate::base::maps::LookupMap;
 
 /// An operation on a register, with its outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -175,12 +174,12 @@ fn zones(initial: ValueNumber, operations: &[Operation<RegisterAction>]) -> Opti
     // Values are numbered across the whole history, which may have many keys. Building a table of all values
     // for each key would take quadratic time, so renumber the values if this key uses only a few of them.
     if highest as usize > 16 * operations.len() {
-        let mut numbers = LookupMap::from_iter([(initial, 0)]);
+        let mut numbers = BTreeMap::from([(initial, 0)]);
         let mut renumbered = operations.to_vec();
         for operation in &mut renumbered {
             if let Read(value) | Write(value) = &mut operation.action {
                 let next = numbers.len() as ValueNumber;
-                *value = *numbers.get_or_insert_with(*value, || next);
+                *value = *numbers.entry(*value).or_insert(next);
             }
         }
         return zones(0, &renumbered);

@@ -1,12 +1,13 @@
 //! The clients of a replicated store.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 
 use super::super::super::clients::{ClientOperation, ClientWorkload};
 use super::super::super::host::LoadRequests;
 use super::super::load::{PendingRequest, Serves, SimulatedClient};
 use crate::base::id::NodeId;
-use crate::base::maps::LookupMap;
 use crate::base::random::{Random, mix};
 use crate::base::time::Instant;
 use crate::base::wire::{Decode, Encode, VERSION};
@@ -33,7 +34,7 @@ pub struct StoreClient {
     /// The command to retry next, with its session id and sequence number. Set when a command's outcome is unknown.
     again: Option<(SessionStamp, StoreCommand)>,
     /// For each key, the value that the client last saw.
-    seen: LookupMap<Bytes, Option<Bytes>>,
+    seen: BTreeMap<Bytes, Option<Bytes>>,
 }
 
 /// The state that all clients of a simulation share.
@@ -70,7 +71,7 @@ pub(super) fn clients(seed: u64, count: u64) -> impl Iterator<Item = StoreClient
         sequence: 0,
         left: Vec::new(),
         again: None,
-        seen: LookupMap::new(),
+        seen: BTreeMap::new(),
     })
 }
 

@@ -11,7 +11,6 @@ use super::super::ByProcess;
 use super::super::raft::RaftChecker;
 use super::{LIMITS, Replicates};
 use crate::base::id::{NodeId, RequestId};
-use crate::base::maps::LookupMap;
 use crate::base::protocol::{Application, Effect};
 use crate::base::random::mix;
 use crate::base::time::Instant;
@@ -39,7 +38,7 @@ pub struct ReplicatedChecker {
     /// For each log index, the digest of the store after that entry was applied.
     digests: Vec<u64>,
     /// The known results of commands, keyed by log index.
-    results: LookupMap<Index, Bytes>,
+    results: BTreeMap<Index, Bytes>,
     pending: BTreeMap<RequestId, AskedRequest>,
     /// The members that end up healthy and must answer within `answer_within`. Empty means all members.
     core: Vec<NodeId>,
@@ -93,7 +92,7 @@ impl ReplicatedChecker {
             // Index 0 holds the digest of the empty store, so the vector's length is always the next index to apply.
             digests: vec![reference.state().digest()],
             reference,
-            results: LookupMap::new(),
+            results: BTreeMap::new(),
             pending: BTreeMap::new(),
             core,
             answer_within: answer,
