@@ -118,7 +118,7 @@ impl SimWorld {
         self.alone(py, |simulation| {
             // Detach from the interpreter so that other threads can run. The thread reattaches each time a
             // simulated Python process handles an input.
-            while py.detach(|| simulation.slice(end, &self.shared)) {
+            while py.detach(|| simulation.run_slice(end, &self.shared)) {
                 py.check_signals()?;
             }
             Ok(())

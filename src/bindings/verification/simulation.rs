@@ -54,7 +54,7 @@ pub(super) use with_world;
 impl Simulation {
     /// Runs the simulation towards `end`, but returns after about 20 ms of real time, so that the caller can
     /// check for Ctrl-C. Returns false once the simulated clock has reached `end` or the simulation has failed.
-    pub(crate) fn slice(&mut self, end: Instant, shared: &WorldShared) -> bool {
+    pub(crate) fn run_slice(&mut self, end: Instant, shared: &WorldShared) -> bool {
         // A `Mixed` simulation gets fewer steps per call, because Python code makes its steps slower.
         let steps = if matches!(self, Self::Mixed(_)) { 1_000 } else { 20_000 };
         let length = end - Instant::ZERO;
