@@ -152,6 +152,7 @@ pub use settings::{ComputeObserver, SolveSettings, ThreadWrapper};
 pub use solve::{compute, compute_block, explain};
 pub use sort::sort_lines;
 pub use split::cuts;
+pub use system::{container_memory_limit, memory_size};
 pub use ufunc::{ElementLoop, Ufunc, UfuncFunction};
 pub use view::Axis;
 pub use workers::any_function_running;

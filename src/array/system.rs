@@ -14,13 +14,19 @@ use unix as native;
 #[cfg(windows)]
 use windows as native;
 
+pub use native::container_memory_limit;
 pub(super) use native::{
-    Mapping, advise_huge_pages, allow_holes, disk_space_free, disk_space_used, memory_size, page_size,
-    punch_hole, reserve, write_all_at,
+    Mapping, advise_huge_pages, allow_holes, disk_space_free, disk_space_used, page_size, punch_hole,
+    reserve, write_all_at,
 };
 
 /// Whether the C library's sine and cosine are accurate for all arguments. Those of `MinGW` are wrong for large ones.
 pub(super) const HAS_ACCURATE_SINE: bool = !cfg!(all(windows, target_env = "gnu"));
+
+/// Returns how many bytes this process may use: the size of the machine's memory, or the limit of its container.
+pub fn memory_size() -> usize {
+    native::physical_memory().min(container_memory_limit().unwrap_or(usize::MAX))
+}
 
 /// Returns the directory for large temporary files.
 pub(super) fn spill_directory() -> PathBuf {

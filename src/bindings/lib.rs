@@ -97,7 +97,7 @@ mod _coterie {
     #[pymodule_export]
     use super::verification::sim::{SimWorld, sim_swarm};
     #[pymodule_export]
-    use super::{provoke_panic, shared_file_system, version};
+    use super::{container_memory_limit, provoke_panic, shared_file_system, version};
 
     // If this function took the module, the generated stub would allow any name.
     #[pymodule_init]
@@ -106,6 +106,13 @@ mod _coterie {
         super::logger::install(py);
         super::interpreter::install(py)
     }
+}
+
+/// Return the memory limit of this process's container in bytes, if it has one.
+#[shielded]
+#[pyfunction]
+fn container_memory_limit() -> Option<usize> {
+    coterie_array::container_memory_limit()
 }
 
 /// Panic, so that a test can check how a panic is reported.

@@ -463,7 +463,7 @@ fn shared_memory(workers: usize, limit: Option<usize>) -> std::io::Result<PoolMe
     if let Some(limit) = limit {
         return PoolMemory::shared(workers, limit);
     }
-    let quarter = usize::try_from(system::memory() / 4).unwrap_or(usize::MAX);
+    let quarter = coterie_array::memory_size() / 4;
     let shared = |limit| PoolMemory::shared(workers, limit);
     shared(quarter).or_else(|_| shared(quarter / 8)).or_else(|_| shared(0))
 }

@@ -16,8 +16,8 @@ mod windows;
 
 pub use native::{
     IS_PORTABLE, Interrupts, Mapping, NEEDS_COMMIT, Process, SleepBell, Sleepers, address_space_limit,
-    block_signals, duplicate, ended, exit_with_parent, memory, now, prepare_to_fill, process_id, read_word,
-    release, thread_usage, wait_here, wait_readable, wake_here, wake_nobody_here, wake_one,
+    block_signals, duplicate, ended, exit_with_parent, now, prepare_to_fill, process_id, read_word, release,
+    thread_usage, wait_here, wait_readable, wake_here, wake_nobody_here, wake_one,
 };
 #[cfg(unix)]
 use unix as native;

@@ -10,21 +10,28 @@ use rustix::io::Errno;
 use rustix::mm::{self, MapFlags, ProtFlags};
 pub(crate) use rustix::param::page_size;
 
-/// Returns the size of the machine's memory, or the limit of this process's container.
-pub(crate) fn memory_size() -> usize {
+/// Returns the size of the machine's memory.
+pub(super) fn physical_memory() -> usize {
     // SAFETY: the call only returns a number.
     let pages = usize::try_from(unsafe { libc::sysconf(libc::_SC_PHYS_PAGES) });
-    let physical = pages.map_or(usize::MAX, |pages| pages * page_size());
-    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    cgroup_limit(&groups, Path::new("/sys/fs/cgroup")).map_or(physical, |limit| limit.min(physical))
+    pages.map_or(usize::MAX, |pages| pages * page_size())
+}
+
+/// Returns the memory limit of this process's container in bytes, if it has one.
+pub fn container_memory_limit() -> Option<usize> {
+    let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
+    cgroup_limit(&groups, Path::new("/sys/fs/cgroup"))
 }
 
 /// Returns the lowest memory limit among the control groups listed in `/proc/self/cgroup` and their
 /// ancestors. Supports cgroup v1 and v2.
 fn cgroup_limit(groups: &str, root: &Path) -> Option<usize> {
+    // Each line holds a hierarchy's id, its controllers and a path. In cgroup v2, the list of controllers is empty.
     let files = groups.lines().filter_map(|line| match line.splitn(3, ':').collect::<Vec<_>>()[..] {
         [_, "", group] => Some((root.to_owned(), group, "memory.max")),
-        [_, "memory", group] => Some((root.join("memory"), group, "memory.limit_in_bytes")),
+        [_, controllers, group] if controllers.split(',').any(|name| name == "memory") => {
+            Some((root.join("memory"), group, "memory.limit_in_bytes"))
+        }
         _ => None,
     });
     let files = files.flat_map(|(root, group, name)| {
@@ -133,6 +140,7 @@ mod tests {
         let files = [
             ("pod/memory.max", "2000\n"),
             ("pod/app/memory.max", "max\n"),
+            ("pod/job/memory.max", "900\n"),
             ("memory/memory.limit_in_bytes", "700\n"),
         ];
         for (file, limit) in files {
@@ -140,7 +148,9 @@ mod tests {
             fs::write(root.path().join(file), limit).unwrap();
         }
         assert_eq!(cgroup_limit("0::/pod/app\n", root.path()), Some(2000));
+        assert_eq!(cgroup_limit("0::/pod/job\n", root.path()), Some(900));
         assert_eq!(cgroup_limit("5:cpu:/a\n4:memory:/docker/1\n", root.path()), Some(700));
+        assert_eq!(cgroup_limit("4:cpu,memory:/docker/1\n", root.path()), Some(700));
         assert_eq!(cgroup_limit("0::/other\n", root.path()), None);
     }
 }

@@ -30,17 +30,16 @@ pub(crate) fn page_size() -> usize {
     4096
 }
 
-/// Returns the size of the machine's memory, or the limit of this process's job object, as in a container.
-pub(crate) fn memory_size() -> usize {
+/// Returns the size of the machine's memory.
+pub(super) fn physical_memory() -> usize {
     let mut status = MEMORYSTATUSEX { dwLength: size_of::<MEMORYSTATUSEX>() as u32, ..Default::default() };
     // SAFETY: the structure is writable, and states its size.
     let is_known = unsafe { GlobalMemoryStatusEx(&raw mut status) } != 0;
-    let physical = if is_known { status.ullTotalPhys as usize } else { usize::MAX };
-    job_limit().map_or(physical, |limit| limit.min(physical))
+    if is_known { status.ullTotalPhys as usize } else { usize::MAX }
 }
 
-/// Returns the lowest memory limit of the job object that this process belongs to.
-fn job_limit() -> Option<usize> {
+/// Returns the lowest memory limit of the job object that this process belongs to, as in a container.
+pub fn container_memory_limit() -> Option<usize> {
     let mut job = JOBOBJECT_EXTENDED_LIMIT_INFORMATION::default();
     // SAFETY: the structure is writable, and has the given size. A null handle means this process's job.
     let outcome = unsafe {

@@ -75,7 +75,6 @@ fn memory_is_shared_by_its_descriptor_and_has_its_length() {
     assert_eq!(read(&part, 99), 7);
     drop(ours);
     assert_eq!(read(&theirs, length - 1), 7);
-    assert!(memory() > 1 << 20);
 }
 
 #[test]

@@ -52,9 +52,7 @@ pub const IS_PORTABLE: bool = cfg!(any(feature = "portable-pool", target_os = "m
 pub use darwin::{prepare_to_fill, thread_usage};
 #[cfg(target_os = "linux")]
 pub use linux::{prepare_to_fill, thread_usage};
-pub use native::{
-    Sleepers, ended, memory, read_word, release, wait_here, wake_here, wake_nobody_here, wake_one,
-};
+pub use native::{Sleepers, ended, read_word, release, wait_here, wake_here, wake_nobody_here, wake_one};
 
 /// Whether shared memory must be committed before it is used. Here a page is allocated on its first access.
 pub const NEEDS_COMMIT: bool = false;
@@ -237,13 +235,6 @@ fn map_anywhere(length: usize, file: Option<BorrowedFd<'_>>, offset: u64) -> io:
 
 fn non_null(address: *mut libc::c_void) -> io::Result<NonNull<u8>> {
     NonNull::new(address.cast()).ok_or_else(|| io::Error::other("memory at address zero"))
-}
-
-/// Returns how many bytes of memory the machine has.
-fn physical_memory() -> u64 {
-    // SAFETY: a plain system call.
-    let pages = unsafe { libc::sysconf(libc::_SC_PHYS_PAGES) };
-    u64::try_from(pages).unwrap_or(0) * rustix::param::page_size() as u64
 }
 
 /// Returns how many bytes of address space this process may use, if there is a limit.

@@ -20,7 +20,7 @@ mod sections;
 mod waiting;
 
 pub use processes::{Interrupts, Process, exit_with_parent};
-pub use sections::{Mapping, NEEDS_COMMIT, address_space_limit, memory, read_word, release};
+pub use sections::{Mapping, NEEDS_COMMIT, address_space_limit, read_word, release};
 pub use waiting::{SleepBell, ended, wait_here, wait_readable, wake_here, wake_nobody_here, wake_one};
 
 use super::Descriptor;

@@ -169,3 +169,9 @@ def test_lock_files_tell_all_names_apart(tmp_path):
 
 def test_the_free_memory_is_known() -> None:
     assert 1 << 20 < free_memory() < 1 << 50
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has control groups")
+def test_half_of_the_containers_limit_counts_as_free(monkeypatch) -> None:
+    monkeypatch.setattr("coterie._base.system.free_memory.container_memory_limit", lambda: 1 << 20)
+    assert free_memory() == 1 << 19

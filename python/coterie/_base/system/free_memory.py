@@ -54,13 +54,13 @@ else:
     from contextlib import suppress
     from pathlib import Path
 
+    from coterie._coterie import container_memory_limit
+
     def free_memory() -> int:
         """Return how many bytes this process may still take, within the limit of its container."""
         pages = "SC_AVPHYS_PAGES" if "SC_AVPHYS_PAGES" in os.sysconf_names else "SC_PHYS_PAGES"
         free = os.sysconf(pages) * os.sysconf("SC_PAGE_SIZE")
         with suppress(OSError, IndexError):  # `MemAvailable` includes the file cache, which can be reclaimed
             free = int(Path("/proc/meminfo").read_bytes().partition(b"MemAvailable:")[2].split()[0]) << 10
-        for name in ("memory.max", "memory/memory.limit_in_bytes"):
-            with suppress(OSError, ValueError):  # "max" stands for no limit
-                free = min(free, int(Path("/sys/fs/cgroup", name).read_bytes()) // 2)
-        return free
+        limit = container_memory_limit()
+        return free if limit is None else min(free, limit // 2)

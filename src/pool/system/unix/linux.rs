@@ -1,9 +1,8 @@
-//! Linux: anonymous memory files, futexes, watching processes, control groups.
+//! Linux: anonymous memory files, futexes, watching processes.
 
 use std::io;
 use std::num::NonZeroU32;
 use std::os::fd::{BorrowedFd, OwnedFd, RawFd};
-use std::path::Path;
 use std::ptr::{self, NonNull};
 use std::sync::atomic::AtomicU32;
 use std::time::Duration;
@@ -18,7 +17,7 @@ use rustix::process::test_kill_process;
 use rustix::thread::futex::{self, Timespec};
 use rustix::time::{ClockId, clock_gettime};
 
-use super::{HUGE_PAGE, READ_WRITE, SleepBell, WaitResult, non_null, now, physical_memory, pid, readable};
+use super::{HUGE_PAGE, READ_WRITE, SleepBell, WaitResult, non_null, now, pid, readable};
 use crate::system::{SleepWords, Sleeper, ThreadUsage};
 
 pub(super) fn memory_file() -> io::Result<OwnedFd> {
@@ -121,30 +120,6 @@ pub fn thread_usage() -> Option<ThreadUsage> {
     // The times of `getrusage` may be a whole tick behind.
     let running = clock_gettime(ClockId::ThreadCPUTime).try_into().ok()?;
     Some(ThreadUsage { running, sleeps: usage.ru_nvcsw as u64 })
-}
-
-/// Returns how many bytes this process may use: the machine's total memory, or its lowest cgroup limit.
-pub fn memory() -> u64 {
-    let own = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let mut limits = Vec::new();
-    for line in own.lines() {
-        // Each line holds a hierarchy id, controllers and a path. In cgroup v2 the list of controllers is empty.
-        let mut parts = line.splitn(3, ':').skip(1);
-        let (Some(controllers), Some(path)) = (parts.next(), parts.next()) else { continue };
-        let has_memory = controllers.split(',').any(|controller| controller == "memory");
-        let (root, file) = match controllers {
-            "" => ("/sys/fs/cgroup", "memory.max"),
-            _ if has_memory => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes"),
-            _ => continue,
-        };
-        // The limits of ancestor cgroups apply too. In cgroup v2, the file contains "max" if there is no
-        // limit. That does not parse as a number, so it is skipped.
-        for directory in Path::new(path.trim_start_matches('/')).ancestors() {
-            let limit = std::fs::read_to_string(Path::new(root).join(directory).join(file));
-            limits.extend(limit.ok().and_then(|limit| limit.trim().parse::<u64>().ok()));
-        }
-    }
-    limits.into_iter().fold(physical_memory(), u64::min)
 }
 
 /// Wakes threads in other processes. There is no state: the kernel knows which threads sleep on a word.

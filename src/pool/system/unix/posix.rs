@@ -53,11 +53,6 @@ pub fn read_word(file: &OwnedFd, offset: usize) -> io::Result<u64> {
     Ok(unsafe { mapping.at(offset).cast::<u64>().read_volatile() })
 }
 
-/// Returns how many bytes of memory the machine has.
-pub fn memory() -> u64 {
-    super::physical_memory()
-}
-
 pub(super) fn bell() -> io::Result<SleepBell> {
     // Set the flags separately, because macOS has no `pipe2`.
     let (read, write) = rustix::pipe::pipe()?;

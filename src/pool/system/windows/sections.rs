@@ -10,18 +10,13 @@ use std::os::windows::io::{AsRawHandle, OwnedHandle};
 use std::ptr::{self, NonNull};
 
 use windows_sys::Win32::Foundation::INVALID_HANDLE_VALUE;
-use windows_sys::Win32::System::JobObjects::{
-    JOB_OBJECT_LIMIT_JOB_MEMORY, JOBOBJECT_EXTENDED_LIMIT_INFORMATION, JobObjectExtendedLimitInformation,
-    QueryInformationJobObject,
-};
 use windows_sys::Win32::System::Memory::{
     CreateFileMappingW, FILE_MAP_WRITE, MEM_COMMIT, MEM_RESET, MEMORY_BASIC_INFORMATION,
     MEMORY_MAPPED_VIEW_ADDRESS, MapViewOfFile, PAGE_READWRITE, SEC_RESERVE, UnmapViewOfFile, VirtualAlloc,
     VirtualQuery, VirtualUnlock,
 };
-use windows_sys::Win32::System::SystemInformation::{GlobalMemoryStatusEx, MEMORYSTATUSEX};
 
-use super::{Descriptor, checked, descriptor, owned};
+use super::{Descriptor, descriptor, owned};
 
 /// Whether shared memory must be committed before it is used: see [`Mapping::commit`].
 pub const NEEDS_COMMIT: bool = true;
@@ -203,28 +198,6 @@ pub fn release(memory: NonNull<u8>, length: usize) {
         }
         start = start.wrapping_add(size);
     }
-}
-
-/// Returns how many bytes this process may use: the machine's total memory, or the limit of its job, as in a container.
-pub fn memory() -> u64 {
-    let mut status = MEMORYSTATUSEX { dwLength: size_of::<MEMORYSTATUSEX>() as u32, ..Default::default() };
-    // SAFETY: `status` outlives the call. If the call fails, the total stays zero.
-    unsafe { GlobalMemoryStatusEx(&raw mut status) };
-    status.ullTotalPhys.min(job_memory_limit().unwrap_or(u64::MAX))
-}
-
-fn job_memory_limit() -> Option<u64> {
-    let mut limits = JOBOBJECT_EXTENDED_LIMIT_INFORMATION::default();
-    let size = size_of_val(&limits) as u32;
-    let own_job = ptr::null_mut();
-    let class = JobObjectExtendedLimitInformation;
-    // SAFETY: `limits` outlives the call, and has the type that the class names.
-    checked(unsafe {
-        QueryInformationJobObject(own_job, class, (&raw mut limits).cast(), size, ptr::null_mut())
-    })
-    .ok()?;
-    let is_limited = limits.BasicLimitInformation.LimitFlags & JOB_OBJECT_LIMIT_JOB_MEMORY != 0;
-    is_limited.then_some(limits.JobMemoryLimit as u64)
 }
 
 /// Returns `None`, because Windows limits only committed memory.

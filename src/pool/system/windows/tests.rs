@@ -2,6 +2,8 @@
 
 use std::process::{Child, Command, Stdio};
 
+use windows_sys::Win32::System::SystemInformation::{GlobalMemoryStatusEx, MEMORYSTATUSEX};
+
 use super::processes::TERMINATED;
 use super::*;
 use crate::system::tests::{LONG, SHORT, fill, read};
@@ -15,7 +17,10 @@ fn sleeping() -> (Child, Process) {
 
 #[test]
 fn a_section_may_be_larger_than_the_machines_memory() {
-    let length = 4 * memory() as usize;
+    let mut status = MEMORYSTATUSEX { dwLength: size_of::<MEMORYSTATUSEX>() as u32, ..Default::default() };
+    // SAFETY: the structure is writable, and states its size.
+    assert_ne!(unsafe { GlobalMemoryStatusEx(&raw mut status) }, 0);
+    let length = 4 * status.ullTotalPhys as usize;
     let section = Mapping::shared(length, 0).expect("only address space");
     fill(&section, length - 1..length, 7);
     assert_eq!(read(&section, length - 1), 7);
