@@ -63,7 +63,12 @@ def test_each_test_is_in_a_tier(tiers):
 
 
 def test_each_target_that_a_page_or_a_workflow_names_exists(targets):
-    files = [*ROOT.glob("docs/*.md"), *ROOT.glob(".github/workflows/*"), ROOT / ".ci/run"]
+    files = [
+        *ROOT.glob("docs/*.md"),
+        *ROOT.glob(".github/workflows/*"),
+        ROOT / ".ci/run",
+        ROOT / "tests/README.md",
+    ]
     text = "".join(
         file.read_text(encoding="utf-8") for file in [*files, ROOT / "README.md", ROOT / "CONTRIBUTING.md"]
     )
