@@ -132,6 +132,14 @@ def test_a_client_does_not_show_the_password_of_its_address(password: str) -> No
 
 
 @pytest.mark.requires(package="redis")
+@pytest.mark.parametrize(("scheme", "package"), [("redis", "redis"), ("zookeeper", "kazoo.client")])
+def test_the_error_for_a_missing_package_shows_no_password(scheme, package, monkeypatch) -> None:
+    monkeypatch.setitem(sys.modules, package, None)
+    with refusing_address() as address, pytest.raises(coterie.ConfigError, match="pip install") as caught:
+        coterie.connect(f"{scheme}://user:secret@{address}")
+    assert "secret" not in str(caught.value)
+
+
 def test_a_client_does_not_show_a_password_in_the_query() -> None:
     with refusing_address() as address, coterie.connect(f"redis://{address}?password=a@b&db=1") as client:
         assert repr(client) == f"Client('redis://{address}?password=***&db=1')"

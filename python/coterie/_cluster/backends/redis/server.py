@@ -72,7 +72,7 @@ class RedisServer(Server):
             from redis.backoff import NoBackoff
             from redis.retry import Retry
         except ImportError:
-            raise ConfigError(f"{url} needs redis-py: pip install redis") from None
+            raise ConfigError("the Redis backend needs redis-py: pip install redis") from None
         _check_address(url)
         self._errors = redis.exceptions
         files = tls_files(tls)

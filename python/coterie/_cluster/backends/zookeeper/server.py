@@ -62,7 +62,7 @@ class ZookeeperServer(Server):
 
             from coterie._cluster.backends.zookeeper.session import Session  # it needs kazoo
         except ImportError:
-            raise ConfigError(f"{url} needs kazoo: pip install kazoo") from None
+            raise ConfigError("the ZooKeeper backend needs kazoo: pip install kazoo") from None
         address = Address.of(url, _FORM, 2181)
         if address.more or {"", ".", ".."} & set(address.path.split("/")[1:]):
             why = f"{address.path + address.more!r} is not a directory in ZooKeeper"
