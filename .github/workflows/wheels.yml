@@ -116,7 +116,7 @@ jobs:
           python -m pip install --constraint constraints.txt --upgrade pip
           python -m pip install --constraint constraints.txt --group test dist/*.whl
           python -W error scripts/smoke.py
-          python -m pytest -q -n 3 --dist worksteal -m "not slow" tests/python tests/windows/test_killed.py
+          python -m pytest -q -n 3 --dist worksteal -m "not slow" tests/python tests/platforms/windows/test_killed.py
       - uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
         with:
           name: windows
