@@ -23,6 +23,7 @@ RULES = runpy.run_path(str(RELEASED / "private_names.py"))
         ("def core(pool): pool._runtime\n@pytest.mark.usefixtures('core')\ndef test(): pass", True),
         ("PROGRAM = 'import coterie._pool'\ndef run(): PROGRAM\ndef test(): run()", True),
         ("def test(): coterie.__version__, sys._getframe(), os._exit(1)", False),
+        ("def test(): app._runtime", False),
     ],
 )
 def test_only_a_test_that_uses_a_private_name_drops_out(source, drops_out):

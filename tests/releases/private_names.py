@@ -13,7 +13,7 @@ from pathlib import Path
 
 _PRIVATE = r"_[A-Za-z]\w*(?<!_)\b"  # not `__len__`, nor Jupyter's `_repr_html_`
 _PRIVATE_PATH = re.compile(rf"\bcoterie[\w.]*(?:\.| import (?:\w+, )*){_PRIVATE}")
-_ATTRIBUTE = re.compile(rf"(?<!\bself)(?<!\bos)\.({_PRIVATE})")
+_ATTRIBUTE = re.compile(rf"(?<!\bself)(?<!\bos)(?<!\bapp)\.({_PRIVATE})")  # `app` is a test's own module
 _DEFINITION = re.compile(rf"(?:def |class |self\.|^ *)({_PRIVATE}) ?[(:=]", re.MULTILINE)
 VANISHED = "a private name has vanished: "
 
