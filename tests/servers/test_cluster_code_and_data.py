@@ -49,6 +49,7 @@ def test_settings_of_a_pool_that_graphs_lack_are_named(dask_address: str, settin
             assert da.ones(300_000).sum().compute(engine=pool) == 300_000
 
 
+@pytest.mark.alone
 def test_data_that_ray_has_lost_are_to_be_persisted_again(ray_address: str) -> None:
     import ray  # noqa: PLC0415 - it is optional
 

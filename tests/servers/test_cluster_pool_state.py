@@ -136,6 +136,7 @@ def test_tasks_wait_for_their_resources(threaded: Any) -> None:
         coterie.Pool(engine=threaded, resources={"GPU": "one"})  # type: ignore[dict-item]
 
 
+@pytest.mark.alone
 def test_tasks_get_their_resources_on_ray(ray_address: str) -> None:
     def assigned() -> Any:
         return sys.modules["ray"].get_runtime_context().get_assigned_resources()
@@ -180,6 +181,7 @@ def test_a_cluster_that_was_started_here_ends_when_nothing_refers_to_it() -> Non
     eventually(lambda: not is_running(pid))
 
 
+@pytest.mark.alone
 def test_ray_address_names_the_cluster(ray_address: str) -> None:
     program = "import coterie, os\nwith coterie.Pool(engine='ray') as pool: print(pool.apply(os.getcwd))"
     there = output_of("-c", program, env={"RAY_ADDRESS": ray_address})

@@ -9,5 +9,6 @@ in `src/array/`, is the *array engine*.
 - `clusters.py`, `dask.py`, `dask_plugin.py`, `ray.py`, `local_ray.py`, `on_pool.py`: the engines.
 - `layers.py`: graphs that Dask's own functions submit, such as `Client.compute`.
 - `pool_core.py`, `pool_chunks.py`: the core and the workers of a pool with `engine=`.
-- `modules.py`: sending the user's modules to workers.
+- `modules.py`, `differences.py`: sending the user's modules to workers, and warning if they have other code or data.
+- `ray_objects.py`: pickling Ray's own objects.
 """

@@ -14,7 +14,7 @@ from typing import Any
 
 from coterie._base.contexts import contextmanager
 from coterie._base.system import at_fork
-from coterie._distributed import tasks
+from coterie._distributed import differences, tasks
 from coterie._distributed.graph import Handle, Polled, Task
 from coterie._pool.progress import Watcher
 from coterie.exceptions import CoterieError, UnavailableError
@@ -93,8 +93,11 @@ class Cluster(Polled):
         return super().own(handle)
 
     def wait(self, handles: Sequence[Handle], progress: bool | Watcher = False) -> None:
-        with self._translating():
-            super().wait(handles, progress)
+        try:
+            with self._translating():
+                super().wait(handles, progress)
+        finally:
+            differences.warn()
 
     def fetch(self, handles: Sequence[Handle]) -> list[Any]:
         references = [self.own(handle) for handle in handles]

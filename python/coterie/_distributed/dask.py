@@ -31,7 +31,7 @@ from tblib.pickling_support import pickle_exception
 from coterie._base.borrowed import dask as borrowed_dask, distributed as borrowed_distributed
 from coterie._base.former import keep_pickled_paths
 from coterie._base.system import refuse_on_windows
-from coterie._distributed import dask_plugin, modules
+from coterie._distributed import dask_plugin, differences, modules
 from coterie._distributed.clusters import PERSIST_AGAIN, Cluster, kept, named
 from coterie._distributed.graph import UNKNOWN_MEMORY, Handle, Output, Source, Task, call, calls, constant
 from coterie._distributed.scope import task_options
@@ -253,7 +253,13 @@ class DaskCluster(Cluster):
         if sent is None:
             return None
         self._plugins[:] = [f"coterie-modules-{self._client.id}"]
-        self._register(self._plugins[0], sent, lambda: _Modules(sent))
+
+        def plugin() -> _Modules:
+            # Like a plugin, a subscription is lost with its scheduler.
+            self._client.subscribe_topic(f"coterie-{sent.sender}", lambda event: differences.note(event[1]))
+            return _Modules(sent)
+
+        self._register(self._plugins[0], sent, plugin)
         return sent.digest
 
     def start(self, sources: Sequence[Source]) -> list[Handle]:

@@ -1,12 +1,15 @@
 """Sends the modules in the script's directory to a cluster's workers, as source text and plain globals.
 
-A worker uses the source text only if it cannot import the module in any other way.
+A worker uses the source text only if it cannot import the module in any other way. It reports a module that it
+has imported from other source, and a global that is too large to send if its own has another length.
 """
 
 from __future__ import annotations
 
+import ast
 import collections
 import contextlib
+import functools
 import hashlib
 import linecache
 import os
@@ -14,7 +17,9 @@ import pickle
 import sys
 import threading
 import weakref
-from collections.abc import Iterable, Iterator, Sequence
+import zlib
+from collections.abc import Container, Iterable, Iterator, Sequence
+from contextvars import ContextVar
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import decode_source
 from pathlib import Path
@@ -22,12 +27,16 @@ from types import CodeType, ModuleType
 from typing import Any, NamedTuple
 
 from coterie._base.system import paths
-from coterie._serialization.fingerprints import plain_pickle
+from coterie._distributed.differences import Difference
+from coterie._pool.functions import dump_by_name
+from coterie._serialization.fingerprints import pickle_or_length, plain_length, plain_pickle
 from coterie._serialization.introspection import defined_in, globals_of
 from coterie.exceptions import ConfigError
 
 _Sources = dict[str, tuple[str, str]]
-_Values = dict[str, dict[str, bytes]]
+# For each global of a module: its pickle, or its length if it is too large to send.
+_Globals = dict[str, bytes | int]
+_Values = dict[str, _Globals]
 
 # Tells apart processes that have the same id on different machines.
 _PROGRAM = os.urandom(8).hex()
@@ -39,8 +48,12 @@ _recent: collections.deque[Modules] = collections.deque(maxlen=32)
 _importing = threading.local()
 #: On a worker: the globals that currently hold values set by a pool's initializer, as pairs of namespace id and name.
 reserved: set[tuple[int, str]] = set()
+#: On a worker: what `reserved` held while the current task ran.
+reserved_for_task: ContextVar[frozenset[tuple[int, str]]] = ContextVar("reserved_for_task")
 # On a worker: the pickles that were last assigned to the globals of each module.
 _assigned: weakref.WeakKeyDictionary[ModuleType, dict[str, bytes]] = weakref.WeakKeyDictionary()
+# On a worker: the lengths of each module's globals, as its import or the last assignment has left them.
+_lengths: weakref.WeakKeyDictionary[ModuleType, dict[str, int | None]] = weakref.WeakKeyDictionary()
 _assigning = threading.Lock()
 # A client-side cache of the last search for the script's modules: the length of `sys.modules` at that time,
 # the modules that were found, and the `Modules` object that was last sent.
@@ -63,15 +76,15 @@ class Modules:
     def __init__(self, sources: _Sources, values: _Values, sender: str) -> None:
         self.sources = sources
         self.values = values
-        self._sender = sender
+        self.sender = sender
         self.digest = hashlib.sha256(pickle.dumps((sources, values, sender))).hexdigest()[:16]
 
     def __reduce__(self) -> tuple[object, ...]:
-        return _receive, (self.sources, self.values, self._sender)
+        return _receive, (self.sources, self.values, self.sender)
 
     def assign(self) -> None:
         """Assign the client's globals to this worker's imported modules, now and after each later import."""
-        if self._sender == _this_process():
+        if self.sender == _this_process():
             return  # the worker is a thread of the client, whose globals may be newer
         _own_files.sent = self
         if _own_files not in sys.meta_path and PathFinder in sys.meta_path:
@@ -79,6 +92,18 @@ class Modules:
         for name, values in self.values.items():
             if values and (spec := _spec(name)) is not None and not getattr(spec, "_initializing", False):
                 _assign(sys.modules[name], values)
+
+    def differences(self) -> list[Difference]:
+        """Return how this worker's imported modules differ from the client's. Call it after a task."""
+        if self.sender == _this_process():
+            return []
+        differences: list[Difference] = []
+        for name, (_, text) in self.sources.items():
+            module = sys.modules.get(name)
+            if type(module) is ModuleType and not getattr(_spec(name), "_initializing", False):
+                differences += _compare_source(module, text)
+                differences += _compare_lengths(module, self.values[name])
+        return differences
 
     def activate(self) -> None:
         """Import from these sources from now on, and unload the modules that came from different sources."""
@@ -127,7 +152,11 @@ class _OwnFiles:
 
 
 class _OwnLoader(SourceFileLoader):
+    #: The source at the time of the import. The file may have been edited since.
+    text: str | None = None
+
     def exec_module(self, module: ModuleType) -> None:
+        self.text = self.get_source(self.name)
         with _then_assigning(module):
             super().exec_module(module)
 
@@ -165,8 +194,11 @@ def _receive(sources: _Sources, values: _Values, sender: str) -> Modules:
     return modules
 
 
-def of_script() -> Modules | None:
-    """Return the modules imported from the script's directory, or from the working directory if there is no script."""
+def of_script(references: Container[type] = ()) -> Modules | None:
+    """Return the modules imported from the script's directory, or from the working directory if there is no script.
+
+    Globals of the types in `references` are sent in addition to plain data.
+    """
     global _search  # noqa: PLW0603 - a cache
     count, imported, modules = _search
     # A module that was reloaded has a new spec.
@@ -175,7 +207,7 @@ def of_script() -> Modules | None:
         count = len(sys.modules)
         imported = _beside_script(current)
     sources = {name: each.source for name, each in imported.items()}
-    values = {name: _values_of(each.module, each.groups) for name, each in imported.items()}
+    values = {name: _values_of(each.module, each.groups, references) for name, each in imported.items()}
     if modules is None or (modules.sources, modules.values) != (sources, values):
         modules = Modules(sources, values, _this_process()) if sources else None
     _search = (count, imported, modules)
@@ -254,28 +286,81 @@ def _is_edited(module: ModuleType, file: str, text: str) -> bool:
     return any(_fingerprint(code) not in defined[code.co_qualname] for code in both)
 
 
-def _values_of(module: ModuleType, groups: list[set[str]]) -> dict[str, bytes]:
+def _values_of(module: ModuleType, groups: list[set[str]], references: Container[type]) -> _Globals:
     """Pickle the globals of a module that are plain data. For `groups`, see `_Imported`."""
     pickles = {
-        name: None if callable(value) else plain_pickle(value)
+        name: _pickle_global(value, references)
         for name, value in list(vars(module).items())
         if not name.startswith("__")
     }
     # If a function assigns a global that cannot be sent, send none of the globals that it assigns. For
     # example, an `is_loaded` flag must not be sent without the loaded object.
-    unsendable = {name for name, data in pickles.items() if data is None}
-    withheld = {name for names in groups if names & unsendable for name in names}
+    unsendable = {name for name, data in pickles.items() if not isinstance(data, bytes)}
+    withheld = {name for names in groups if names & unsendable for name in names} - unsendable
     return {name: data for name, data in pickles.items() if data is not None and name not in withheld}
 
 
-def _assign(module: ModuleType, values: dict[str, bytes]) -> None:
+def _pickle_global(value: object, references: Container[type]) -> bytes | int | None:
+    if type(value) in references:
+        with contextlib.suppress(Exception):  # it is left over from an earlier connection
+            return bytes(dump_by_name(value))
+    return None if callable(value) else pickle_or_length(value)
+
+
+def _assign(module: ModuleType, values: _Globals) -> None:
     """Set the globals that have changed on the client. Other globals keep the values from initializers and tasks."""
     namespace = vars(module)
     with _assigning:
         assigned = _assigned.setdefault(module, {})
+        if module not in _lengths:
+            _lengths[module] = {name: plain_length(value) for name, value in list(namespace.items())}
         for name, data in values.items():
-            if assigned.get(name) != data and (id(namespace), name) not in reserved:
+            if (
+                isinstance(data, bytes)
+                and assigned.get(name) != data
+                and (id(namespace), name) not in reserved
+            ):
                 # Keep an existing object that is equal, because other objects may refer to it.
                 if name not in namespace or plain_pickle(namespace[name]) != data:
                     namespace[name] = pickle.loads(data)
                 assigned[name] = data
+                _lengths[module][name] = plain_length(namespace[name])
+
+
+# How a worker's module differs from the client's
+
+
+def _compare_source(module: ModuleType, text: str) -> Iterator[Difference]:
+    loader = vars(module).get("__loader__")
+    if type(loader) not in (_OwnLoader, SourceFileLoader):
+        return
+    if _has_other_code(module, getattr(loader, "text", None), text):
+        message = (
+            f"A worker runs other code for the module {module.__name__} than this program, because it has imported "
+            f"another version of {module.__file__}. Give the workers the current file, and restart them."
+        )
+        yield f"{module.__name__} {zlib.crc32(text.encode())}", message  # each edit gets its own warning
+
+
+@functools.lru_cache(256)
+def _has_other_code(module: ModuleType, imported: str | None, text: str) -> bool:
+    if imported is None:  # it was imported before any client sent it, so only its functions can be compared
+        return _is_edited(module, str(module.__file__), text)
+    # Comments and layout do not count.
+    return imported != text and ast.dump(ast.parse(imported)) != ast.dump(ast.parse(text))
+
+
+def _compare_lengths(module: ModuleType, values: _Globals) -> Iterator[Difference]:
+    namespace = vars(module)
+    for name, length in values.items():
+        if isinstance(length, bytes) or (id(namespace), name) in reserved_for_task.get():
+            continue
+        own = plain_length(namespace.get(name))
+        # If the length has changed here, tasks fill the global themselves, as they do a cache.
+        if own != length and own == _lengths.get(module, {}).get(name):
+            subject = f"{module.__name__}.{name}"
+            message = (
+                f"The global {subject} is too large to send. It has {length} items in this program, but "
+                f"{own or 'none'} on a worker. Pass the data as an argument instead, or load it in the function."
+            )
+            yield subject, message

@@ -13,7 +13,7 @@ from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
 
 from coterie._distributed.cancellation import checked
-from coterie._distributed.modules import reserved
+from coterie._distributed.modules import reserved, reserved_for_task
 from coterie._distributed.tasks import Parcel, opened, packed
 from coterie._pool.functions import CallStyle, call_with
 from coterie._pool.worker import Codec
@@ -142,6 +142,7 @@ def run(
             if getattr(module, "random", None) is random:
                 vars(module)["random"] = random.Random()  # noqa: S311 - not for secrets
         with _turns.take(state, alone=is_seeded):
+            reserved_for_task.set(frozenset(reserved))
             # Unpickle the function for each chunk, so that a chunk does not see other chunks' changes to it.
             function = pickle.loads(definition)
             (context := copy_context()).run(_arguments.set, arguments)

@@ -22,7 +22,7 @@ from contextvars import ContextVar, copy_context
 from typing import Any, NamedTuple
 
 from coterie._coterie import PoolEncoder
-from coterie._distributed import clusters, pool_chunks
+from coterie._distributed import clusters, differences, pool_chunks
 from coterie._distributed.clusters import Cluster
 from coterie._distributed.engines import open_engine
 from coterie._distributed.graph import Handle, Task
@@ -107,9 +107,10 @@ class RemoteCore:
         self._options = options
         self._id = uuid.uuid4().hex
         self._dump = Dumper(WorkerNamespace())
+        # Open the cluster first, because that lets its own objects be pickled.
+        self.engine = self._open()
         begin = (options.initializer, options.initargs)
         self._initializer = None if options.initializer is None else Pickle(self._dump.function(begin)[0])
-        self.engine = self._open()
         #: The number of tasks that can run at a time.
         self.size: int = options.processes or self.engine.size
         # The lock is reentrant, because the garbage collector may drop a job while the lock is held. No
@@ -313,6 +314,8 @@ class RemoteCore:
         """Deliver the results of a chunk that has ended, or cancel a chunk that is still running."""
         if chunk is None or chunk.future is None:
             return
+        if not self._is_stopped and chunk.future.done():
+            differences.warn()
         if chunk.future.cancel():
             if not self._is_stopped:
                 self._fail_chunk(chunk, CancelledError())

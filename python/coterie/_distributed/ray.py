@@ -6,20 +6,21 @@ import contextlib
 import math
 import os
 import pkgutil
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import CancelledError, Future, InvalidStateError
-from typing import Any
+from typing import Any, NamedTuple
 
 import ray
 
 from coterie._base.interrupts import FirstInterruptDelayed
-from coterie._distributed import local_ray, modules
+from coterie._distributed import differences, local_ray, modules, ray_objects
 from coterie._distributed.clusters import PERSIST_AGAIN, Cluster, kept, lock, named
 from coterie._distributed.graph import Handle, Output, Source, Task, calls, constant
 from coterie._distributed.scope import task_options
-from coterie._distributed.tasks import ENTRY, VERSIONS, Parcel, failure_in, size_of, unfit
+from coterie._distributed.tasks import VERSIONS, Parcel, enter, failure_in, size_of, unfit
 from coterie._pool import cpus
 from coterie._pool.progress import INTERVAL
+from coterie._serialization.reducing import CLUSTER_REDUCERS
 from coterie.exceptions import ConfigError, UnavailableError, WorkerDiedError
 
 # A shared argument smaller than this many bytes is embedded in each task.
@@ -51,7 +52,9 @@ def connect(engine: str, processes: int | None) -> Cluster:
     with _delaying_ctrl_c():
         is_connected = ray.is_initialized()
     if is_connected:
-        if "://" in engine and engine != getattr(cluster, "address", None):
+        # Ray has no public name for the address.
+        connected_to = getattr(ray_objects.client_connection(), "_conn_str", "")
+        if "://" in engine and engine not in (f"ray://{connected_to}", getattr(cluster, "address", None)):
             raise ConfigError(
                 f"this program is already connected to a Ray cluster other than {engine}; engine='ray' uses that cluster"
             )
@@ -100,7 +103,7 @@ def _put(value: object) -> object:
 class _Graph:
     """The tasks of one graph.
 
-    Each task returns an extra None as its completion marker. Waiting for the marker shows whether the task has
+    Each task returns an extra value as its completion marker. Waiting for the marker shows whether the task has
     finished or failed, without keeping its real results in memory.
     """
 
@@ -118,12 +121,12 @@ class RayCluster(Cluster):
         self.address = address
         self.is_ours = address == "local"
         self._session = _session()
-        entry = ENTRY
+        ray_objects.register()
+        entry = f"{__name__}:run_task"
 
         # A nested function is pickled by value, so a worker without Coterie can load it and report the import error.
-        def coterie(outputs: int | None, *args: object) -> object:
-            result = pkgutil.resolve_name(entry)(*args)
-            return (result, None) if outputs is None else (*result, None) if outputs else None
+        def coterie(*args: object) -> object:
+            return pkgutil.resolve_name(entry)(*args)
 
         self._function = ray.remote(coterie)
         self._variants: dict[tuple[str, int, str], Any] = {}
@@ -144,21 +147,20 @@ class RayCluster(Cluster):
             return float(ray.cluster_resources().get("memory", math.inf)) / self.size
 
     def _remote(
-        self, task: Task, pickled: Parcel, inputs: list[object], **options: object
+        self, task: Task, pickled: Parcel, inputs: list[object], count: int, options: Mapping[str, object]
     ) -> list[ray.ObjectRef]:
-        """Submit a task, and return the references to its results and to its completion marker."""
-        count = 1 + (1 if task.outputs is None else task.outputs)
+        """Submit a task, and return `count` references: one for each value of `run_task`, or one for all."""
         variant = (task.name, count, repr(options))
         if variant not in self._variants:
             self._variants[variant] = self._function.options(name=task.name, num_returns=count, **options)
         # A worker unpickles arguments in order: the modules first, and then the values that may need them.
-        args = task.outputs, VERSIONS, self._modules_reference, pickled, *inputs
-        references = self._variants[variant].remote(*args)
+        args = VERSIONS, self._modules_reference, pickled, *inputs
+        references = self._variants[variant].remote(task.outputs, options.get("max_retries", 0), *args)
         return references if count > 1 else [references]
 
     def _send_modules(self) -> None:
         self.require_open()
-        if (sent := modules.of_script()) is not self._modules:
+        if (sent := modules.of_script(CLUSTER_REDUCERS)) is not self._modules:
             self._modules_reference = sent and _put(sent)
             self._modules = sent
 
@@ -178,8 +180,10 @@ class RayCluster(Cluster):
             for task, pickled, dependencies in calls(sources):
                 parcel = constant(task)
                 if parcel is None or task in wanted:
+                    inputs = list(map(value, dependencies))
+                    count = 1 + (1 if task.outputs is None else task.outputs)
                     with _delaying_ctrl_c():
-                        results[task] = self._remote(task, pickled, list(map(value, dependencies)), **options)
+                        results[task] = self._remote(task, pickled, inputs, count, options)
                         graph.pending.append(results[task][-1])
                 else:
                     results[task] = [parcel if size_of(parcel) < _SMALL else _put(parcel)]
@@ -197,28 +201,36 @@ class RayCluster(Cluster):
         self.require_open()
         ends = list({handle.graph.ends[self.own(handle)] for handle in handles})
         try:
-            ray.get(ends, timeout=INTERVAL)
+            markers = ray.get(ends, timeout=INTERVAL)
         except ray.exceptions.GetTimeoutError:
-            # Check all finished tasks for exceptions. Ray would not pass an exception on to a dependent task
-            # until all of that task's other arguments exist.
-            for graph in {handle.graph for handle in handles if handle.graph.pending}:
-                ended, graph.pending = ray.wait(graph.pending, num_returns=len(graph.pending), timeout=0)
-                ray.get(ended)
+            # Check all finished tasks for exceptions. An exception does not reach a dependent task until all of that
+            # task's other arguments exist.
+            _check(_take_markers(handles))
             return False
+        _check(markers)
+        if self._modules is not None:
+            # The workers of earlier tasks may differ too. A failure among those tasks does not concern these values.
+            with contextlib.suppress(ray.exceptions.RayError):
+                _check(marker for marker in _take_markers(handles) if marker.failure is None)
         return True
 
     def _unfinished(self, graphs: list[_Graph]) -> int | None:
         return sum(len(graph.pending) for graph in graphs)
 
     def _cancel(self, handles: Sequence[Handle]) -> None:
-        for graph in {handle.graph for handle in handles}:
-            for end in reversed(graph.pending):
+        for graph in {handle.graph for handle in handles if handle.graph.pending}:
+            # Ray aborts this process if a task is canceled just after it has delivered its results.
+            with _delaying_ctrl_c():
+                _, unfinished = ray.wait(graph.pending, num_returns=len(graph.pending), timeout=0)
+            for end in reversed(unfinished):
                 with _delaying_ctrl_c():
                     ray.cancel(end)
 
     @_delaying_ctrl_c()
     def _gather(self, references: list[object]) -> list[object]:
-        return list(ray.get(references))
+        values = list(ray.get(references))
+        _check(values)
+        return values
 
     def ask_for(self, pool: str, tasks: int) -> int:  # noqa: ARG002 - Ray's autoscaler counts the tasks that wait
         return 0 if self.is_ours else max(0, min(self.size, tasks - self.size))
@@ -228,13 +240,18 @@ class RayCluster(Cluster):
         ((_, pickled, handles),) = calls([task])
         inputs = [self.own(handle) for handle in handles]  # type: ignore[arg-type]
         # Disable Ray's retries, because the pool retries tasks itself.
-        references = self._remote(task, pickled, inputs, max_retries=0, **_options(resources))[:1]
+        references = self._remote(task, pickled, inputs, 1, _options(resources) | {"max_retries": 0})
         result: Future[object] = Future()
 
-        def arrived(future: Future[object]) -> None:
+        def arrived(future: Future[Any]) -> None:
             with contextlib.suppress(InvalidStateError):  # `result` was canceled
-                error = future.exception()
-                result.set_result(future.result()) if error is None else result.set_exception(error)
+                try:
+                    value, marker = future.result()
+                    _check([marker])
+                except Exception as error:  # noqa: BLE001 - it is the task's outcome
+                    result.set_exception(error)
+                else:
+                    result.set_result(value)
 
         def ended(future: Future[object]) -> None:
             reference = references.pop()
@@ -248,9 +265,9 @@ class RayCluster(Cluster):
 
     def translated(self, error: BaseException) -> BaseException:
         errors = ray.exceptions
+        if (failure := failure_in(error)) is not None:
+            return failure
         if isinstance(error, errors.RayTaskError):
-            if (failure := failure_in(error.cause)) is not None:
-                return failure
             if isinstance(error.cause, (ImportError, AttributeError)):
                 return unfit({f"{error.pid} on {error.ip}": f"no or another coterie ({error.cause})"})
             error = error.cause
@@ -267,17 +284,74 @@ class RayCluster(Cluster):
         return error
 
 
+class _Marker(NamedTuple):
+    """The last value of a task. If the task or one of its inputs has failed, it also takes the place of the results."""
+
+    differences: list[differences.Difference]
+    failure: RuntimeError | None
+
+
+def run_task(
+    outputs: int | None, retries: int, versions: str, sent: modules.Modules | None, *args: Any
+) -> object:
+    """Run a task on a worker, and return its results and its marker.
+
+    An exception is not raised, because Ray would log each reference to it that the program does not read.
+    """
+    ray_objects.register()
+    count = 1 if outputs is None else outputs
+    result: Any = None
+    marker = next((one for one in args if isinstance(one, _Marker)), None)
+    if marker is None:
+        result, failure = _attempt(retries, versions, sent, *args)
+        marker = _Marker(sent.differences() if sent else [], failure)
+    if not count:
+        return marker
+    if marker.failure is not None:
+        return (marker,) * (count + 1)
+    return (result, marker) if outputs is None else (*result, marker)
+
+
+def _attempt(retries: int, *args: Any) -> tuple[Any, RuntimeError | None]:
+    """Return the result of `enter`, or its last exception."""
+    try:
+        return enter(*args), None
+    except RuntimeError as carrier:
+        # Ray cancels a task with a KeyboardInterrupt.
+        if not retries or isinstance(failure_in(carrier), KeyboardInterrupt):
+            return None, carrier.with_traceback(None)
+    return _attempt(retries - 1, *args)
+
+
+def _take_markers(handles: Sequence[Handle]) -> list[Any]:
+    """Return the markers of the tasks that have ended since the last call."""
+    markers = []
+    for graph in {handle.graph for handle in handles if handle.graph.pending}:
+        ended, graph.pending = ray.wait(graph.pending, num_returns=len(graph.pending), timeout=0)
+        markers += ray.get(ended)
+    return markers
+
+
+def _check(values: Iterable[object]) -> None:
+    """Note the differences that the markers among values report, and raise the first failure."""
+    for marker in values:
+        if isinstance(marker, _Marker):
+            differences.note(marker.differences)
+            if marker.failure is not None:
+                raise marker.failure
+
+
 def _options(resources: Mapping[str, float] | None = None, retries: int = 0) -> dict[str, object]:
     """Return Ray's options for a task."""
     own = {"CPU": "num_cpus", "GPU": "num_gpus", "memory": "memory"}
     amounts = (resources or {}).items()
     options: dict[str, object] = {own[name]: amount for name, amount in amounts if name in own}
     options["resources"] = {name: amount for name, amount in amounts if name not in own}
-    return options | ({"max_retries": retries, "retry_exceptions": True} if retries else {})
+    return options | ({"max_retries": retries} if retries else {})
 
 
 def _session() -> object:
     """Return an object that stays the same as long as this process has the same connection."""
-    if ray.util.client.ray.is_connected():
-        return ray.util.client.ray.get_context().client_worker
+    if (connection := ray_objects.client_connection()) is not None:
+        return connection
     return ray._private.worker.global_worker.node if ray.is_initialized() else None  # noqa: SLF001 - Ray has no public name for it

@@ -21,7 +21,7 @@ from typing import Any, cast
 from coterie._base.borrowed.stdlib import REDUCERS, MaybeEncodingError, RemoteTraceback
 from coterie._pool.side_effects import SentDescriptors, Transfer, refusing_reducers
 from coterie._serialization.namespaces import WorkerNamespace
-from coterie._serialization.reducing import Reduced, Reducers
+from coterie._serialization.reducing import CLUSTER_REDUCERS, Reduced, Reducers
 from coterie.exceptions import TaskError
 
 _TBLIB = "tblib.pickling_support"
@@ -139,7 +139,7 @@ class _ErrorDumper:
     """Pickles an exception, with the exceptions inside it and their causes."""
 
     def __init__(self, reducers: Reducers) -> None:
-        self._dumps = functools.partial(_dumps, reducers=reducers)
+        self._dumps = functools.partial(_dumps, reducers=CLUSTER_REDUCERS | reducers)
         # Causes are pickled separately, so that a cause that cannot be unpickled is the only loss.
         self._causes: dict[int, _Pickles | None] = {}
         self._depth = 0

@@ -49,17 +49,11 @@ def obstacle() -> str | None:
 
 
 @functools.cache
-def warn(reason: str) -> None:
-    """Log, once for each reason, that workers start from a new interpreter, and the consequences."""
+def warn(message: str) -> None:
+    """Log a warning once."""
     import logging  # the import takes longer than starting a worker
 
-    logging.getLogger("coterie.pool").warning(
-        "Workers start from a new interpreter, because this process has %s. They do not see what the program has "
-        "set at run time: changed globals, set-up libraries, locks and queues of multiprocessing. Pass these to "
-        "initializer=, open the pool before those threads start, or choose "
-        "context=multiprocessing.get_context('fork').",
-        reason,
-    )
+    logging.getLogger("coterie.pool").warning(message)
 
 
 def open_connections(ignored: Container[int]) -> list[str]:
@@ -79,7 +73,7 @@ def warn_of_connections(servers: list[str]) -> None:
         warn_caller(
             f"Forked workers inherit this process's open connections to {', '.join(servers)}. Tasks that use one can "
             "receive each other's replies. Close the connections before the workers start, or choose 'forkserver' "
-            "with context= or multiprocessing.set_start_method. If no task uses them, choose 'fork'."
+            "with multiprocessing.set_start_method. If no task uses them, choose 'fork'."
         )
 
 

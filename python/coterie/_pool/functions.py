@@ -24,7 +24,7 @@ from coterie._pool.failures import tblib_reducers
 from coterie._pool.reductions import Rules, is_value
 from coterie._pool.side_effects import SentDescriptors, SideEffectError, Transfer, refusing_reducers
 from coterie._serialization.namespaces import WorkerNamespace
-from coterie._serialization.reducing import Call, Reduced, Reducers, Take
+from coterie._serialization.reducing import CLUSTER_REDUCERS, Call, Reduced, Reducers, Take
 
 if TYPE_CHECKING:
     from coterie._pool.copies import Array
@@ -97,9 +97,9 @@ def dump_by_name(thing: object, take: Take | None = None, reducers: Reducers | N
 
 
 def _extra_reducers(reducers: Reducers) -> Reducers:
-    """Return `reducers` together with those of multiprocessing, and those for exceptions that tblib pickles."""
+    """Return `reducers` together with those of multiprocessing and of a cluster, and those for tblib's exceptions."""
     errors = tblib_reducers() if sys.modules.get("tblib") is not None else {}
-    return {**errors, **stdlib.REDUCERS, **reducers}
+    return {**errors, **stdlib.REDUCERS, **CLUSTER_REDUCERS, **reducers}
 
 
 class LeftOut:
@@ -272,7 +272,7 @@ class Dumper:
             except Exception:  # noqa: BLE001 - whatever a user's class raises
                 error.add_note(
                     f"{name!r}, which the function uses, cannot be sent to a worker: make it inside of the function, or in "
-                    "initializer="
+                    "the initializer of a pool"
                 )
 
     def needs_pickle(self, thing: object) -> bool:

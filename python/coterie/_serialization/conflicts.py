@@ -72,7 +72,7 @@ def set_state_and_compare(
                 f"{module}.{name}",
                 f"A task sees two values of the global {name!r}: {function.__qualname__} has a copy of the program's "
                 f"current value, but {readers[name]} reads the worker's own. Pass the value as an argument, or set it "
-                "in initializer=.",
+                "in the initializer of a pool.",
             )
 
 

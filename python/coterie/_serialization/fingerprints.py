@@ -276,13 +276,26 @@ def summarize_state(value: object) -> object:
 
 def plain_pickle(value: object) -> bytes | None:
     """Pickle a small value that consists of numbers, text and built-in containers; return None for any other."""
+    pickled = pickle_or_length(value)
+    return pickled if isinstance(pickled, bytes) else None
+
+
+def pickle_or_length(value: object) -> bytes | int | None:
+    """Return what `plain_pickle` does, but the length of a value that is only too large."""
     pickled = _BoundedBuffer()
     try:
         _PlainPickler(pickled).dump(value)
+    except OverflowError:
+        return plain_length(value)
     # This also catches a value that is nested too deeply, or that another thread is changing.
-    except (OverflowError, RuntimeError, TypeError):
+    except (RuntimeError, TypeError):
         return None
     return bytes(pickled)
+
+
+def plain_length(value: Any) -> int | None:
+    """Return the length of text or of a built-in container; None for any other value."""
+    return len(value) if type(value) in (bytearray, bytes, dict, frozenset, list, set, str, tuple) else None
 
 
 class _PlainPickler(pickle.Pickler):

@@ -15,6 +15,9 @@ Reducers = dict[type, Callable[[Any], Reduced]]
 # A `buffer_callback` of pickle: returns False to take a buffer out of band, True to leave it in the pickle.
 Take = Callable[[pickle.PickleBuffer], bool]
 
+#: The reducers for the objects of a cluster's library. They are added when this process begins to use such a cluster.
+CLUSTER_REDUCERS: Reducers = {}
+
 
 class Call:
     """An object that is unpickled as the result of a call."""

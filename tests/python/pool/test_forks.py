@@ -304,3 +304,23 @@ with Pool(1) as pool:
 def test_forks_that_overlap_leave_the_garbage_collector_enabled() -> None:
     done = run(read_program(__file__, "overlapping_forks.py"))
     assert done.stdout == "True True True\n", done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("call", "context", "first", "second"),
+    [
+        ("pool", "context", "to initializer=,", "choose context="),
+        ("executor", "mp_context", "to initializer=,", "choose mp_context="),
+        ("bag", "context", "to engine=coterie.Pool(initializer=...)", "choose engine=coterie.Pool(context="),
+    ],
+)
+def test_the_advice_for_workers_that_cannot_be_forked_fits_the_call(
+    call: str, context: str, first: str, second: str, tmp_path: Path
+) -> None:
+    (tmp_path / "main.py").write_text(read_program(__file__, "follow_advice_for_fresh_workers.py"))
+    done = run_python(tmp_path / "main.py", call, context)
+    assert done.stdout.split() == ["0123456789", "changed", "changed"], done.stderr
+    warning = done.stderr.splitlines()[0]
+    assert first in warning
+    assert second in warning

@@ -13,7 +13,7 @@ from coterie._base.borrowed import stdlib
 from coterie._base.system import refuse_on_windows
 from coterie._base.system.workers import CAN_FORK, IS_FORK_SAFE
 from coterie._pool import forks
-from coterie._pool.options import PoolOptions
+from coterie._pool.options import DASK_BAG, PoolOptions
 from coterie._pool.relay import Relay
 from coterie._pool.starters import CHECKED_FORK, FRESH, Starter
 from coterie._pool.starters.templates import ForkedTemplate, ReserveTemplate
@@ -79,8 +79,22 @@ def choose_starter(
             raise
         starter = _fresh_template(plan, options, servers)
         if starter.way == FRESH:
-            forks.warn(str(obstacle))
+            forks.warn(_explain_fresh_workers(str(obstacle), options))
         return starter
+
+
+def _explain_fresh_workers(obstacle: str, options: PoolOptions) -> str:
+    """Return why workers are not forked, and remedies that the user's call accepts."""
+    initializer = "initializer="
+    context = f"{'mp_context' if options.is_executor else 'context'}=multiprocessing.get_context('fork')"
+    if options.peer is DASK_BAG:
+        initializer = "engine=coterie.Pool(initializer=...)"
+        context = f"engine=coterie.Pool({context})"
+    return (
+        f"Workers start from a new interpreter, because this process has {obstacle}. They do not see what the program "
+        "has set at run time: changed globals, set-up libraries, locks and queues of multiprocessing. Pass these to "
+        f"{initializer}, start the workers before those threads, or choose {context}."
+    )
 
 
 def _first_way(options: PoolOptions) -> str:

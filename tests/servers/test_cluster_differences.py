@@ -1,0 +1,108 @@
+"""A program is warned, once, of workers that have other code or data."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from cluster_servers import DaskServer
+
+import coterie
+from support.programs import output_of, read_program
+
+pytestmark = pytest.mark.timeout(300)
+
+RULES = read_program(__file__, "rules.py")
+SCRIPT = read_program(__file__, "count_allowed.py")
+TOO_LARGE = "The global rules.BLOCKED is too large to send. It has 29000 items in this program, but"
+OTHER_CODE = "A worker runs other code for the module rules"
+
+
+@pytest.fixture
+def project(tmp_path: Path) -> Path:
+    (tmp_path / "rules.py").write_text(RULES)
+    (tmp_path / "main.py").write_text(SCRIPT)
+    return tmp_path
+
+
+@pytest.fixture
+def server() -> Iterator[DaskServer]:
+    """A cluster to which the test adds its own workers."""
+    with DaskServer(0) as server:
+        yield server
+
+
+def count(project: Path, engine: str, way: str, *sizes: int) -> list[str]:
+    return output_of("-B", project / "main.py", engine, way, *map(str, sizes)).splitlines()
+
+
+def forget_rules(engine: str) -> None:
+    with coterie.Pool(1, engine=engine) as pool:
+        pool.apply(exec, ["import sys; sys.modules.pop('rules', None)"])
+
+
+@pytest.fixture(scope="module")
+def lone_worker() -> Iterator[str]:
+    with DaskServer(1) as server:
+        yield server.address
+
+
+@pytest.fixture(params=["dask", pytest.param("ray", marks=pytest.mark.alone)])
+def engine(request: pytest.FixtureRequest) -> str:
+    """A cluster whose workers have not imported `rules`. Ray gives each program new workers."""
+    if request.param == "ray":
+        return str(request.getfixturevalue("ray_server").address)
+    address: str = request.getfixturevalue("lone_worker")
+    forget_rules(address)
+    return address
+
+
+@pytest.mark.parametrize("way", ["bag", "array", "pool", "executor", "joblib"])
+def test_a_global_that_outgrows_the_limit_is_named_once(project: Path, engine: str, way: str) -> None:
+    first, second, warning, *wrong = count(project, engine, way, 1000, 29_000)
+    assert first == second == "290"
+    assert warning.startswith(TOO_LARGE)
+    assert warning.endswith("Pass the data as an argument instead, or load it in the function.")
+    assert len(wrong) == 2
+
+
+@pytest.mark.parametrize("way", ["argument", "loading", "initializer"])
+def test_large_data_that_reach_the_worker_give_no_warning(project: Path, engine: str, way: str) -> None:
+    assert count(project, engine, way, 29_000) == ["10", "10"]
+
+
+def test_one_programs_warning_and_initializer_do_not_affect_the_next(project: Path, lone_worker: str) -> None:
+    forget_rules(lone_worker)
+    assert count(project, lone_worker, "initializer", 29_000) == ["10", "10"]
+    for _ in range(2):
+        assert count(project, lone_worker, "bag", 29_000)[0].startswith(f"{TOO_LARGE} none on a worker")
+    assert count(project, lone_worker, "bag", 1000) == ["290", "290"]
+
+
+@pytest.mark.parametrize(
+    ("before", "old", "new"),
+    [("pass", "LOWEST = 0", "LOWEST = 100"), ("import rules", ">= Limits", "> Limits")],
+    ids=["imported by a task", "imported earlier"],
+)
+def test_a_worker_with_an_outdated_module_is_named_until_it_is_restarted(
+    project: Path, server: DaskServer, before: str, old: str, new: str
+) -> None:
+    import distributed  # noqa: PLC0415 - it loads slowly
+
+    start = f"import sys; sys.dont_write_bytecode = True; sys.path.append({str(project)!r}); {before}"
+    server.add_worker("--no-nanny", before=start)
+    assert count(project, server.address, "bag", 0) == ["300", "300"]
+    (project / "rules.py").write_text(f"# A comment changes nothing.\n{RULES}")
+    assert count(project, server.address, "bag", 0) == ["300", "300"]
+
+    (project / "rules.py").write_text(RULES.replace(old, new))
+    warning, *counts = count(project, server.address, "pool", 0)
+    assert warning.startswith(OTHER_CODE)
+    assert warning.endswith("restart them.")
+    assert counts == ["300", "300"]
+
+    with distributed.Client(server.address.replace("dask:", "tcp:"), set_as_default=False) as client:
+        client.retire_workers(list(client.nthreads()))
+    server.add_worker("--no-nanny", before=start)
+    assert count(project, server.address, "bag", 0) == ["299", "299"]
