@@ -106,3 +106,9 @@ def test_a_worker_with_an_outdated_module_is_named_until_it_is_restarted(
         client.retire_workers(list(client.nthreads()))
     server.add_worker("--no-nanny", before=start)
     assert count(project, server.address, "bag", 0) == ["299", "299"]
+
+
+def test_workers_run_each_edit_that_ipython_reloads(tmp_path: Path, lone_worker: str) -> None:
+    (tmp_path / "main.py").write_text(read_program(__file__, "edit_with_autoreload.py"))
+    output = output_of("-B", tmp_path / "main.py", lone_worker, env={"IPYTHONDIR": str(tmp_path)})
+    assert output.split() == ["1", "2", "3", "4", "5"]

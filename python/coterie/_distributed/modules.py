@@ -30,7 +30,7 @@ from coterie._base.system import paths
 from coterie._distributed.differences import Difference
 from coterie._pool.functions import dump_by_name
 from coterie._serialization.fingerprints import pickle_or_length, plain_length, plain_pickle
-from coterie._serialization.introspection import defined_in, globals_of
+from coterie._serialization.introspection import defined_in, functions_in, globals_of
 from coterie.exceptions import ConfigError
 
 _Sources = dict[str, tuple[str, str]]
@@ -68,6 +68,8 @@ class _Imported(NamedTuple):
     source: tuple[str, str]
     #: One set for each function in the module: the names of the globals that the function assigns.
     groups: list[set[str]]
+    #: The code of its functions when `source` was read.
+    codes: Sequence[CodeType] = ()
 
 
 class Modules:
@@ -201,6 +203,8 @@ def of_script(references: Container[type] = ()) -> Modules | None:
     """
     global _search  # noqa: PLW0603 - a cache
     count, imported, modules = _search
+    if "IPython.extensions.autoreload" in sys.modules:
+        imported = {name: _after_autoreload(each) for name, each in imported.items()}
     # A module that was reloaded has a new spec.
     current = {name: each for name, each in imported.items() if _spec(name) is each.spec}
     if count != len(sys.modules) or len(current) != len(imported):
@@ -248,8 +252,23 @@ def _read(module: ModuleType, spec: ModuleSpec, file: str) -> _Imported:
             f"the module {spec.name} was edited after this program imported it, so workers would run different code: "
             f"call importlib.reload({spec.name}), or restart the program"
         )
+    return _describe(module, spec, file, text)
+
+
+def _after_autoreload(known: _Imported) -> _Imported:
+    """Read a module again if its functions have changed. IPython's autoreload patches them, and keeps the spec."""
+    if [each.__code__ for each in functions_in(known.module)] == list(known.codes):
+        return known
+    file, text = known.source
+    with contextlib.suppress(OSError):  # the file was deleted after the import
+        text = decode_source(Path(file).read_bytes())
+    # `_is_edited` does not apply, because a function that is compiled alone can have other bytecode.
+    return _describe(known.module, known.spec, file, text)
+
+
+def _describe(module: ModuleType, spec: ModuleSpec, file: str, text: str) -> _Imported:
     groups = [names for each in defined_in(module) if (names := globals_of([each], "STORE_GLOBAL"))]
-    return _Imported(module, spec, (file, text), groups)
+    return _Imported(module, spec, (file, text), groups, [each.__code__ for each in functions_in(module)])
 
 
 def _spec(name: str) -> Any:

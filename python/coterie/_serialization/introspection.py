@@ -69,6 +69,11 @@ def reached(thing: object, arguments: tuple[object, ...] = ()) -> tuple[list[Fun
 
 def defined_in(module: ModuleType) -> list[FunctionType]:
     """Return the functions and methods that a module has defined."""
+    return [each for each in functions_in(module) if each.__globals__ is vars(module)]
+
+
+def functions_in(module: ModuleType) -> list[FunctionType]:
+    """Return the functions among a module's globals, and the methods of its own classes."""
 
     def members(value: Any) -> Iterable[object]:
         if issubclass(type(value), type) and vars(value).get("__module__") == module.__name__:
@@ -78,7 +83,7 @@ def defined_in(module: ModuleType) -> list[FunctionType]:
         return wrapped(value) if callable(value) else ()
 
     values = walk(vars(module).values(), members)
-    return [each for each in values if type(each) is FunctionType and each.__globals__ is vars(module)]
+    return [each for each in values if type(each) is FunctionType]
 
 
 def held(value: Any) -> Iterator[object]:
