@@ -11,6 +11,7 @@ def warn_caller(message: str, category: type[Warning] = RuntimeWarning) -> None:
     while frame.f_back and str(frame.f_globals.get("__name__")).partition(".")[0] in (
         "coterie",
         "contextlib",
+        "django",
     ):
         frame = frame.f_back
         level += 1

@@ -367,3 +367,14 @@ def test_a_worker_sets_django_up_for_a_tasks_object_that_needs_models(tmp_path):
             [sys.executable, "-m", "coterie", "worker", "classic", *options], env=environment, check=True
         )
         assert job.result(timeout=0) is True
+
+
+@task
+def count_keys(mapping):
+    return len(mapping)
+
+
+def test_the_warning_about_keys_points_at_the_caller():
+    with pytest.warns(RuntimeWarning, match="keys into strings") as caught:
+        count_keys.enqueue({1: 2})
+    assert caught[0].filename == __file__
