@@ -496,8 +496,10 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             self._warnings = self._warnings.union(self._workers.publisher.review_cost())
         problems = self._warnings
         self._warnings = frozenset()
+        forks = self._workers is not None and self._workers.settings.forks
         for problem in sorted(problems):
-            warn_caller(problem)
+            hint = " For settings=, leave out fork=True." if forks and "settings=" in problem else ""
+            warn_caller(problem + hint)
 
     def retrieve_result_callback(self, out: tuple[object, BaseException | None]) -> Any:
         """Return the result of a call, or raise its exception."""

@@ -36,7 +36,8 @@ _RESTART_WARNING = (
 # In the automatic mode, restarts get a warning only from this many on, because a short sweep over a setting needs them.
 _RESTARTS_MIN = 5
 _AUTOMATIC_RESTART_WARNING = (
-    f"Changes of the program's globals keep starting new workers, which takes longer than the calls. {ADVICE}"
+    "Changes of the program's globals keep starting new workers, which takes longer than the calls. "
+    f"Pass a value that changes often as an argument. {ADVICE}"
 )
 
 
@@ -173,7 +174,7 @@ def _warn_of_size(snapshot: Snapshot) -> None:
     if count > _MANY_GLOBALS:
         logging.getLogger("coterie.joblib").warning(
             "Each Parallel call takes time to compare the %d globals of your modules. If the calls need nothing that "
-            "the program sets at run time, give settings=False to joblib.parallel_config.",
+            "the program sets at run time, give settings=False to joblib.parallel_config, without fork=True.",
             count,
         )
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import logging
 import math
 import pickle
 import pkgutil
@@ -123,7 +124,10 @@ def find_empty_names(names: tuple[str, ...]) -> Iterator[str]:
     """Yield a warning for each name that selects nothing, unless one of its submodules is named too."""
     for name in names:
         prefix = f"{name}."
-        if _find_variables(name)[1] or any(each.startswith(prefix) for each in names):
+        module, variables = _find_variables(name)
+        # Only a logger's name is copied.
+        has_data = module != name or any(type(each) is not logging.Logger for each in variables.values())
+        if has_data or any(each.startswith(prefix) for each in names):
             continue
         remedy = "Name the module that holds the settings"
         if submodules := sorted(each for each in sys.modules.copy() if each.startswith(prefix)):
@@ -142,8 +146,11 @@ def find_unnamed_generators(
             description = describer.describe(value() if is_filled_getter(value) else value)
             generators[f"{module}.{key}"] = {each.address for each in description.walk() if each.is_random}
     named = set[int]().union(*(generators.get(name, ()) for name in names))
+    # Functions such as `random.choice` are sent by name, so they use each worker's own generator.
+    libraries = (read_namespace(sys.modules.get(name)) for name in ("random", "numpy.random"))
+    functions = {id(each) for library in libraries for each in library.copy().values() if callable(each)}
     for name, addresses in generators.items():
-        if addresses - named:
+        if addresses - named - functions:
             yield (
                 f"All workers draw the same random numbers from their copies of {name}. "
                 f"In settings=[…], name only the other globals of its module, or add {name!r} if that is intended."

@@ -31,7 +31,7 @@ class Receiver:
 
     def __init__(self, snapshot: Snapshot, remedy: str) -> None:
         self._snapshot = snapshot
-        self._remedy = f"{remedy} {ADVICE}"
+        self._remedy = remedy if snapshot.scope.is_named else f"{remedy} {ADVICE}"
         # What was last applied. Only what the program changes afterwards replaces the worker's values.
         self._applied: dict[str, Description] = {}
         self._libraries: dict[str, dict[str, Description]] = {}

@@ -356,6 +356,8 @@ def test_a_cached_property_that_differs_gets_one_warning_whose_advice_works(runn
         *names,
         "hosts in config.FROZEN",
     ]
+    advised = set(re.findall(r"as in settings=\['(.*?)'\]", errors))
+    assert advised == {"config.cfg", "config.FROZEN"}  # the names that the last run has used
 
 
 def test_a_cached_property_is_not_compared_unless_both_have_computed_it(runner, tmp_path):
@@ -377,6 +379,18 @@ def test_a_change_inside_a_cached_property_warns_once_and_replaces_no_worker(tmp
     assert (output, errors.count("its own config.cfg.params")) == ("{1} True\n", 1)
 
 
+@pytest.mark.unix("fork")
+def test_advice_to_name_settings_says_to_leave_out_fork(tmp_path):
+    definitions = "import config\ndef look(): return config.cfg.params['tree']['depth']"
+    main = """
+        for depth in range(1, 6):
+            dict.update(config.cfg.params["tree"], depth=depth)
+            run(fork=True)
+    """
+    _, errors = run_program(tmp_path, "joblib", definitions, main, config=CACHED)
+    assert errors.count("as in settings=[") == errors.count("leave out fork=True") == 1
+
+
 def test_costly_restarts_get_one_warning_from_the_fifth_on(tmp_path):
     search = "HISTORY = []\ntime.sleep(0.25)\n@functools.cache\ndef look(): return 1"
     main = """
@@ -388,7 +402,7 @@ def test_costly_restarts_get_one_warning_from_the_fifth_on(tmp_path):
     definitions = "import search\ndef look(): return search.look()"
     _, errors = run_program(tmp_path, "joblib", definitions, main, search=search)
     assert errors.count("RuntimeWarning:") == 1
-    assert re.search(r"restart 5\n.*keep starting new workers.*settings=\[", errors)
+    assert re.search(r"restart 5\n.*keep starting new workers.*as an argument.*settings=\[", errors)
 
 
 def test_code_without_source_may_change_a_value_that_the_import_computes(tmp_path):

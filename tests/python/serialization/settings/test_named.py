@@ -186,11 +186,14 @@ def test_a_setting_that_cannot_be_pickled_is_refused(runner, tmp_path):
 
 @pytest.mark.slow
 def test_a_name_that_selects_nothing_warns_unless_a_submodule_is_named(runner, tmp_path):
-    install(tmp_path, "shop/__init__.py", "")
+    install(
+        tmp_path, "shop/__init__.py", "import logging\n__version__ = '1'\nlog = logging.getLogger(__name__)"
+    )
     install(tmp_path, "shop/config.py", "RATE = 1")
     look = "from shop import config\ndef look(): return config.RATE"
     main = """
         config.RATE = 2
+        run(settings=["shop.log"])
         print(run(settings=["shop", "shop.config"]), run(settings=["shop", "shop.config.RATE"]))
         print("so far no warning", file=sys.stderr)
         print(run(settings=["shop", "helpers"]), run(settings=["shop", "helpers"]))
@@ -206,9 +209,9 @@ def test_a_name_that_selects_nothing_warns_unless_a_submodule_is_named(runner, t
 def test_a_generator_warns_unless_it_is_named_itself(runner, tmp_path):
     config = """
 import numpy
-from random import choice
 RATE = 1
 rng = alias = random.Random()
+choice = rng.choice
 STREAMS = {"a": (numpy.random.default_rng(),)}
 class Sampler: rng = numpy.random.RandomState()
 @functools.cache
@@ -227,6 +230,27 @@ get()
     names = re.findall(r"same random numbers from their copies of config\.(\w+)", errors)
     assert sorted(names) == ["STREAMS", "Sampler", "alias", "choice", "get", "rng"]
     assert errors.endswith("named:\n")
+
+
+@pytest.mark.slow
+def test_functions_of_the_global_generators_draw_other_numbers_in_each_worker(runner, tmp_path):
+    config = "from random import choice, random\nfrom numpy.random import normal\nDRAWS = [normal]"
+    look = "import config\ndef look(): return config.random(), config.choice(range(2**60)), config.normal()"
+    main = """
+        first = run(settings=["config"])
+        config.RATE = 2  # starts new workers
+        print(set(first) & set(run(settings=["config"])))
+    """
+    assert run_program(tmp_path, runner, look, main, config=config) == ("set()\n", "")
+
+
+@pytest.mark.slow
+def test_a_warning_does_not_advise_naming_what_is_named(runner, tmp_path):
+    config = "import numpy\n@functools.cache\ndef rng(): return numpy.random.default_rng(1)"
+    look = "import config\ndef look(): return config.rng().random()"
+    _, errors = run_program(tmp_path, runner, look, "look(); run(settings=['config.rng'])", config=config)
+    assert "cannot get a copy of rng" in errors
+    assert "Name what" not in errors
 
 
 def call_joblib(**options):

@@ -67,12 +67,11 @@ class AutomaticReceiver(Receiver):
         )
         for path in cached_properties.find_different(self._watcher.cached):
             name = f"{{}}.{path[-1]}" if len(path) == 3 else f"{path[-1]} in {{}}"
-            self._add_notices(
-                [path], f"Each worker computes its own {name}, which differs from the program's."
-            )
+            template = f"Each worker computes its own {name}, which differs from the program's."
+            self._add_notices([path], template, ADVICE.replace("module.NAME", f"{path[0]}.{path[1]}"))
 
-    def _add_notices(self, paths: Iterable[Path], template: str) -> None:
-        notices = {f"{template.format(f'{path[0]}.{path[1]}')} {ADVICE}" for path in paths}
+    def _add_notices(self, paths: Iterable[Path], template: str, advice: str = ADVICE) -> None:
+        notices = {f"{template.format(f'{path[0]}.{path[1]}')} {advice}" for path in paths}
         self._notices += sorted(notices - self._reported)
         self._reported |= notices
 
