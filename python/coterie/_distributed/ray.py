@@ -55,8 +55,10 @@ def connect(engine: str, processes: int | None) -> Cluster:
         # Ray has no public name for the address.
         connected_to = getattr(ray_objects.client_connection(), "_conn_str", "")
         if "://" in engine and engine not in (f"ray://{connected_to}", getattr(cluster, "address", None)):
+            current = f"ray://{connected_to}" if connected_to else ray.get_runtime_context().gcs_address
             raise ConfigError(
-                f"this program is already connected to a Ray cluster other than {engine}; engine='ray' uses that cluster"
+                f"this program is already connected to Ray at {current}, and cannot also connect to {engine}; "
+                "engine='ray' uses the existing connection"
             )
         if cluster is None:
             # Either the program called `ray.init` directly, or an earlier engine has not closed its connection yet.
