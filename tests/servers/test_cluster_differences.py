@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -9,13 +10,13 @@ import pytest
 from cluster_servers import DaskServer
 
 import coterie
-from support.programs import output_of, read_program
+from support.programs import output_of, read_program, run_python
 
 pytestmark = pytest.mark.timeout(300)
 
 RULES = read_program(__file__, "rules.py")
 SCRIPT = read_program(__file__, "count_allowed.py")
-TOO_LARGE = "The global rules.BLOCKED is too large to send. It has 29000 items in this program, but"
+TOO_LARGE = "The global rules.BLOCKED is not sent, because of its size or type. It holds 29000 items in this program, but"
 OTHER_CODE = "A worker runs other code for the module rules"
 
 
@@ -63,7 +64,9 @@ def test_a_global_that_outgrows_the_limit_is_named_once(project: Path, engine: s
     first, second, warning, *wrong = count(project, engine, way, 1000, 29_000)
     assert first == second == "290"
     assert warning.startswith(TOO_LARGE)
-    assert warning.endswith("Pass the data as an argument instead, or load it in the function.")
+    assert warning.endswith(
+        "Remove the data from the global, and pass it as an argument or load it in the function."
+    )
     assert len(wrong) == 2
 
 
@@ -112,3 +115,15 @@ def test_workers_run_each_edit_that_ipython_reloads(tmp_path: Path, lone_worker:
     (tmp_path / "main.py").write_text(read_program(__file__, "edit_with_autoreload.py"))
     output = output_of("-B", tmp_path / "main.py", lone_worker, env={"IPYTHONDIR": str(tmp_path)})
     assert output.split() == ["1", "2", "3", "4", "5"]
+
+
+def test_arrays_tables_and_nested_lists_of_another_length_are_named(tmp_path: Path, lone_worker: str) -> None:
+    (tmp_path / "stock.py").write_text(read_program(__file__, "stock.py"))
+    program = (
+        "import stock, sys, coterie; stock.fill(); stock.load()\n"
+        "with coterie.Pool(1, engine=sys.argv[1]) as pool: pool.apply(stock.load)"
+    )
+    (tmp_path / "main.py").write_text(program)
+    done = run_python("-B", tmp_path / "main.py", lone_worker)
+    assert done.returncode == 0, done.stderr
+    assert sorted(re.findall(r"The global stock\.(\w+)", done.stderr)) == ["ARRAY", "CONFIG", "TABLE"]

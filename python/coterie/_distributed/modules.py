@@ -1,7 +1,7 @@
 """Sends the modules in the script's directory to a cluster's workers, as source text and plain globals.
 
 A worker uses the source text only if it cannot import the module in any other way. It reports a module that it
-has imported from other source, and a global that is too large to send if its own has another length.
+has imported from other source, and an array or a large global if its own has another length.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import sys
 import threading
 import weakref
 import zlib
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextvars import ContextVar
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import decode_source
@@ -28,13 +28,13 @@ from typing import Any, NamedTuple
 
 from coterie._base.system import paths
 from coterie._distributed.differences import Difference
-from coterie._pool.functions import dump_by_name
 from coterie._serialization.fingerprints import pickle_or_length, plain_length, plain_pickle
 from coterie._serialization.introspection import defined_in, functions_in, globals_of
+from coterie._serialization.reducing import Reducers
 from coterie.exceptions import ConfigError
 
 _Sources = dict[str, tuple[str, str]]
-# For each global of a module: its pickle, or its length if it is too large to send.
+# For each global of a module: its pickle, or its length if it is an array or too large to send.
 _Globals = dict[str, bytes | int]
 _Values = dict[str, _Globals]
 
@@ -196,10 +196,10 @@ def _receive(sources: _Sources, values: _Values, sender: str) -> Modules:
     return modules
 
 
-def of_script(references: Container[type] = ()) -> Modules | None:
+def of_script(references: Reducers | None = None) -> Modules | None:
     """Return the modules imported from the script's directory, or from the working directory if there is no script.
 
-    Globals of the types in `references` are sent in addition to plain data.
+    Objects of the types in `references` count as plain data.
     """
     global _search  # noqa: PLW0603 - a cache
     count, imported, modules = _search
@@ -305,7 +305,7 @@ def _is_edited(module: ModuleType, file: str, text: str) -> bool:
     return any(_fingerprint(code) not in defined[code.co_qualname] for code in both)
 
 
-def _values_of(module: ModuleType, groups: list[set[str]], references: Container[type]) -> _Globals:
+def _values_of(module: ModuleType, groups: list[set[str]], references: Reducers | None) -> _Globals:
     """Pickle the globals of a module that are plain data. For `groups`, see `_Imported`."""
     pickles = {
         name: _pickle_global(value, references)
@@ -319,11 +319,10 @@ def _values_of(module: ModuleType, groups: list[set[str]], references: Container
     return {name: data for name, data in pickles.items() if data is not None and name not in withheld}
 
 
-def _pickle_global(value: object, references: Container[type]) -> bytes | int | None:
-    if type(value) in references:
-        with contextlib.suppress(Exception):  # it is left over from an earlier connection
-            return bytes(dump_by_name(value))
-    return None if callable(value) else pickle_or_length(value)
+def _pickle_global(value: object, references: Reducers | None) -> bytes | int | None:
+    with contextlib.suppress(Exception):  # a reference is left over from an earlier connection
+        return None if callable(value) else pickle_or_length(value, references)
+    return None
 
 
 def _assign(module: ModuleType, values: _Globals) -> None:
@@ -379,7 +378,8 @@ def _compare_lengths(module: ModuleType, values: _Globals) -> Iterator[Differenc
         if own != length and own == _lengths.get(module, {}).get(name):
             subject = f"{module.__name__}.{name}"
             message = (
-                f"The global {subject} is too large to send. It has {length} items in this program, but "
-                f"{own or 'none'} on a worker. Pass the data as an argument instead, or load it in the function."
+                f"The global {subject} is not sent, because of its size or type. It holds {length} items in this "
+                f"program, but {own or 'none'} on a worker. Remove the data from the global, and pass it as an "
+                "argument or load it in the function."
             )
             yield subject, message

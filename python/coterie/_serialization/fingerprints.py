@@ -13,12 +13,12 @@ import zlib
 from collections import deque
 from collections.abc import Callable
 from types import BuiltinMethodType, FunctionType, MethodType, ModuleType
-from typing import Any, NoReturn
+from typing import Any
 
 from coterie._base.inspection.objects import stored_attributes
 from coterie._base.inspection.origins import is_user_code
 from coterie._serialization import introspection
-from coterie._serialization.reducing import Reduced, is_shared
+from coterie._serialization.reducing import Reduced, Reducers, is_shared
 
 #: The types whose values never change.
 ATOMS = frozenset({bool, bytes, complex, float, int, str, type(None)})
@@ -47,6 +47,7 @@ _HOLDERS = (
 )
 _IMMUTABLE: tuple[Any, ...] = (*ATOMS, type(...), ModuleType)
 _RECORDS = ("types.SimpleNamespace", "argparse.Namespace")
+_TABLES = (("numpy", "ndarray"), ("pandas", "DataFrame"), ("pandas", "Series"))
 _GENERATORS = (("random", "Random"), ("numpy.random", "Generator"), ("numpy.random", "RandomState"))
 
 
@@ -280,29 +281,60 @@ def plain_pickle(value: object) -> bytes | None:
     return pickled if isinstance(pickled, bytes) else None
 
 
-def pickle_or_length(value: object) -> bytes | int | None:
-    """Return what `plain_pickle` does, but the length of a value that is only too large."""
+def pickle_or_length(value: object, reducers: Reducers | None = None) -> bytes | int | None:
+    """Return what `plain_pickle` does, but the length of an array or of a value that is only too large.
+
+    The types in `reducers` count as plain data.
+    """
     pickled = _BoundedBuffer()
+    pickler = _PlainPickler(pickled)
+    pickler.reducers = reducers or {}
     try:
-        _PlainPickler(pickled).dump(value)
+        pickler.dump(value)
     except OverflowError:
         return plain_length(value)
     # This also catches a value that is nested too deeply, or that another thread is changing.
     except (RuntimeError, TypeError):
-        return None
+        return _count_rows(value)
     return bytes(pickled)
 
 
-def plain_length(value: Any) -> int | None:
-    """Return the length of text or of a built-in container; None for any other value."""
-    return len(value) if type(value) in (bytearray, bytes, dict, frozenset, list, set, str, tuple) else None
+def plain_length(value: Any, budget: int = _SAMPLE) -> int | None:
+    """Return the length of text, an array or a built-in container; None for any other value.
+
+    A container with fewer items than `budget` adds the lengths of the containers in it, which share the budget.
+    """
+    if type(value) not in (bytearray, bytes, dict, frozenset, list, set, str, tuple):
+        return _count_rows(value)
+    if type(value) not in (dict, list, tuple) or len(value) >= budget:
+        return len(value)
+    items = list(value.values() if type(value) is dict else value)
+    # Text does not count, because paths and names of hosts differ between machines.
+    lengths = (plain_length(each, budget // (len(items) + 1)) for each in items if type(each) is not str)
+    return len(items) + sum(filter(None, lengths))
+
+
+def _count_rows(value: Any) -> int | None:
+    """Return the length of a NumPy array or a pandas table; None for any other value, also of a subclass."""
+    kinds = (getattr(sys.modules.get(module), name, None) for module, name in _TABLES)
+    return len(value) if type(value) in kinds and value.ndim else None
 
 
 class _PlainPickler(pickle.Pickler):
     """Pickles numbers, text and built-in containers only, and so runs none of the user's code."""
 
-    def reducer_override(self, _: object) -> NoReturn:
-        raise TypeError
+    reducers: Reducers
+    #: The function that the last reducer has named, which is pickled next.
+    _loader: object = None
+
+    def reducer_override(self, value: object) -> Any:
+        if value is self._loader:
+            return NotImplemented
+        if type(value) not in self.reducers:
+            raise TypeError
+        reduced = self.reducers[type(value)](value)
+        self._loader = reduced[0]
+        return reduced
 
 
 class _BoundedBuffer(bytearray):

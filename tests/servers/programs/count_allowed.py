@@ -34,7 +34,7 @@ def on_joblib():
 
 
 def with_argument():
-    blocked, rules.BLOCKED = rules.BLOCKED, set()
+    blocked, rules.BLOCKED = rules.BLOCKED, set()  # as the warning advises
     count = elements.map(lambda number, blocked: rules.is_allowed(number) and number not in blocked, blocked)
     return count.sum().compute(engine=engine)
 

@@ -38,6 +38,15 @@ class Doubler:
         return 2 * number
 
 
+connected_to = ray.get_runtime_context().gcs_address if engine == "ray" else engine
+try:
+    coterie.Pool(engine="ray://" + connected_to.removeprefix("ray://").replace("127.0.0.1", "localhost"))
+except coterie.ConfigError as error:
+    assert f"connected to Ray at {connected_to}," in str(error)
+    assert "engine='ray'" in str(error)
+else:
+    raise AssertionError
+
 # Each step has a new object, because a worker remembers those that it has read.
 with coterie.Pool(2, remember, (ray.put(1),), engine=engine) as pool:
     assert pool.apply(lambda: read(remembered)) == 1
@@ -52,6 +61,8 @@ with coterie.Pool(2, remember, (ray.put(1),), engine=engine) as pool:
     assert pool.apply(read, [pool.apply(ray.put, [8])]) == 8
     tables.TABLE = ray.put(9)
     assert pool.apply(tables.read) == 9
+    tables.TABLE = [ray.put(10), ray.put(11)]
+    assert pool.apply(tables.read) == [10, 11]
     doubler = Doubler.remote()
     assert pool.apply(lambda actor: read(actor.double.remote(5)), [doubler]) == 10
     try:
