@@ -214,6 +214,8 @@ def test_the_release_computes_our_lazy_arrays(in_release):
         f"{nan}{name}(x, " for nan in ("", "nan") for name in ("median", "percentile", "quantile")
     )
     lacking += ("stride_tricks.sliding_window_view(",)
+    if in_release.version == "0.6.0":
+        lacking += ("bincount(k, minlength",)  # it lacks the counts that share a pass with other reductions
     pickles = {name: data for name, data in pickle_arrays(None).items() if not name.startswith(lacking)}
     assert_close(in_release(compute_each, pickles), compute_each(pickles))
 
