@@ -127,3 +127,31 @@ def test_arrays_tables_and_nested_lists_of_another_length_are_named(tmp_path: Pa
     done = run_python("-B", tmp_path / "main.py", lone_worker)
     assert done.returncode == 0, done.stderr
     assert sorted(re.findall(r"The global stock\.(\w+)", done.stderr)) == ["ARRAY", "CONFIG", "TABLE"]
+
+
+def test_a_global_that_a_function_loads_is_not_named_before_a_task_needs_it(
+    tmp_path: Path, lone_worker: str
+) -> None:
+    (tmp_path / "model.py").write_text(
+        "WEIGHTS = None\n"
+        "def load():\n    global WEIGHTS\n    WEIGHTS = WEIGHTS or list(range(50_000))\n"
+        "def clean(): pass"
+    )
+    (tmp_path / "main.py").write_text(
+        "import model, sys, coterie; model.load()\n"
+        "with coterie.Pool(1, engine=sys.argv[1]) as pool: pool.apply(model.clean)"
+    )
+    done = run_python("-B", "-Werror::RuntimeWarning", tmp_path / "main.py", lone_worker)
+    assert done.returncode == 0, done.stderr
+
+
+def test_a_warning_that_is_an_error_fails_one_call_and_not_the_pool(tmp_path: Path, lone_worker: str) -> None:
+    (tmp_path / "results.py").write_text("ALL = []\ndef count(): return len(ALL)")
+    (tmp_path / "main.py").write_text(
+        "import pytest, results, sys, coterie; results.ALL += range(50_000)\n"
+        "with coterie.Pool(1, engine=sys.argv[1]) as pool:\n"
+        "    with pytest.raises(RuntimeWarning, match='results.ALL'): pool.apply(results.count)\n"
+        "    results.ALL[:] = [7]\n"
+        "    print(pool.apply(results.count))"
+    )
+    assert output_of("-B", "-Werror::RuntimeWarning", tmp_path / "main.py", lone_worker).split() == ["1"]

@@ -368,12 +368,19 @@ def _has_other_code(module: ModuleType, imported: str | None, text: str) -> bool
     return imported != text and ast.dump(ast.parse(imported)) != ast.dump(ast.parse(text))
 
 
+@functools.lru_cache(256)
+def _assigned_by_functions(module: ModuleType) -> set[str]:
+    return globals_of(defined_in(module), "STORE_GLOBAL")
+
+
 def _compare_lengths(module: ModuleType, values: _Globals) -> Iterator[Difference]:
     namespace = vars(module)
     for name, length in values.items():
         if isinstance(length, bytes) or (id(namespace), name) in reserved_for_task.get():
             continue
         own = plain_length(namespace.get(name))
+        if own is None and name in _assigned_by_functions(module):
+            continue  # a task that needs it can load it
         # If the length has changed here, tasks fill the global themselves, as they do a cache.
         if own != length and own == _lengths.get(module, {}).get(name):
             subject = f"{module.__name__}.{name}"

@@ -315,7 +315,11 @@ class RemoteCore:
         if chunk is None or chunk.future is None:
             return
         if not self._is_stopped and chunk.future.done():
-            differences.warn()
+            try:
+                differences.warn()
+            except RuntimeWarning as warning:  # warnings are errors: this call fails, and the pool goes on
+                self._fail_chunk(chunk, warning)
+                return
         if chunk.future.cancel():
             if not self._is_stopped:
                 self._fail_chunk(chunk, CancelledError())

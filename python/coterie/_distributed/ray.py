@@ -316,13 +316,14 @@ def run_task(
 
 def _attempt(retries: int, *args: Any) -> tuple[Any, RuntimeError | None]:
     """Return the result of `enter`, or its last exception."""
-    try:
-        return enter(*args), None
-    except RuntimeError as carrier:
-        # Ray cancels a task with a KeyboardInterrupt.
-        if not retries or isinstance(failure_in(carrier), KeyboardInterrupt):
-            return None, carrier.with_traceback(None)
-    return _attempt(retries - 1, *args)
+    while True:
+        try:
+            return enter(*args), None
+        except RuntimeError as carrier:
+            # Ray cancels a task with a KeyboardInterrupt.
+            if not retries or isinstance(failure_in(carrier), KeyboardInterrupt):
+                return None, carrier.with_traceback(None)
+        retries -= 1
 
 
 def _take_markers(handles: Sequence[Handle]) -> list[Any]:

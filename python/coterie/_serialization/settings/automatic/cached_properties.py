@@ -25,21 +25,25 @@ from coterie._serialization.settings.descriptions import (
 )
 from coterie._serialization.settings.merging import MISSING, Path, follow_path
 
-# A value that takes more memory is not compared, because each `Parallel` call would pay for that.
-_BYTES_MAX = 1 << 18
+# Each `Parallel` call pays for the comparison, so it covers only this much memory: of one value, and of all values.
+_BYTES_MAX = 1 << 16
+_TOTAL_BYTES_MAX = 1 << 18
 
 
 def digest_cached(modules: Mapping[str, Description], scope: Scope) -> dict[Path, int]:
     """Return the digests of the described objects' cached properties that hold plain data, and are not copied."""
     digests: dict[Path, int | None] = {}
     visited: set[int] = set()
+    total = 0
 
     def visit(path: Path, description: Description, owner: object) -> None:
+        nonlocal total
         visited.add(description.address)
         kind: Any = type(owner)
         for name in list_cached(kind):
-            if name not in scope.attributes:
-                digests[*path, name] = _digest(read_namespace(owner).get(name, MISSING))
+            if name not in scope.attributes and total < _TOTAL_BYTES_MAX:
+                digests[*path, name], size = _digest(read_namespace(owner).get(name, MISSING))
+                total += size
         values = read_parts(owner) if description.parts else {}
         for key, part in (description.parts or {}).items():
             if part.address and part.address not in visited:
@@ -55,12 +59,12 @@ def find_different(digests: Mapping[Path, int]) -> Iterator[Path]:
     """Yield the cached properties that this process has computed too, as other plain data."""
     for path, digest in digests.items():
         with contextlib.suppress(Exception):  # this process may have any other object there
-            if path[0] in sys.modules and _digest(follow_path(path)) not in (None, digest):
+            if path[0] in sys.modules and _digest(follow_path(path))[0] not in (None, digest):
                 yield path
 
 
-def _digest(root: object) -> int | None:
-    """Return a checksum of small, plain data; None for anything else.
+def _digest(root: object) -> tuple[int | None, int]:
+    """Return a checksum of small, plain data, or None for anything else, and the bytes that were read.
 
     Unlike the digest of a `Description`, it has a bounded cost, and never depends on the order of a set or a dict.
     """
@@ -69,9 +73,9 @@ def _digest(root: object) -> int | None:
     def render(value: Any) -> str:
         nonlocal room
         kind: Any = type(value)
-        room -= sys.getsizeof(value)
-        if room < 0 or value is MISSING:
+        if value is MISSING or sys.getsizeof(value) > room:
             refuse_object(value)
+        room -= sys.getsizeof(value)
         if kind in ATOMS or issubclass(kind, enum.Enum):
             return ascii(value)
         if issubclass(kind, (list, tuple, deque)):
@@ -87,6 +91,7 @@ def _digest(root: object) -> int | None:
             refuse_object(value)
         return render({key: each for key, each in read_parts(value).items() if key not in list_cached(kind)})
 
+    checksum = None
     with contextlib.suppress(Exception):
-        return zlib.crc32(render(root).encode())
-    return None
+        checksum = zlib.crc32(render(root).encode())
+    return checksum, _BYTES_MAX - room
