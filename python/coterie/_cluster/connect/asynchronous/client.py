@@ -74,7 +74,7 @@ def connect(
           enough. The client discovers the others, and prefers the leader.
         - ``local:DIRECTORY`` is a durable store for the processes of one user on one machine, with no server to
           start. One of the processes runs its member, and this call may start it. The rest of the address is a
-          path, without percent-encoding. It takes no `cluster`, `secret` or `tls`. See :doc:`/web-services`.
+          path, without percent-encoding. It takes no `cluster`, `secret` or `tls`. See :doc:`/local`.
         - ``memory:`` starts a single member in this process, without a disk or sockets. It runs the same
           state machine as a real member, and is meant for tests. It accepts and ignores `cluster`, `secret`
           and `tls`, so a test can use the program's own settings.
