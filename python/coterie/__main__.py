@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import os
 import sys
 from collections.abc import Sequence
@@ -58,7 +59,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
                 words[start:] = command.with_url_option(words[start:])
                 command.set_defaults(command_line=words[start:])
             command.set_defaults(run=getattr(module, f"run_{suffix}"), commands=commands.choices)
-    args = parser.parse_args(words)
+    args = _parse(parser, words)
     try:
         status: int = args.run(args) or 0
         sys.stdout.flush()  # so that a closed pipe raises here, and not while the interpreter shuts down
@@ -76,6 +77,20 @@ def main(arguments: Sequence[str] | None = None) -> int:
         complain(args, f"{error.strerror}: {error.filename}" if error.filename else str(error))
         return 1
     return status
+
+
+def _parse(parser: Parser, words: list[str]) -> argparse.Namespace:
+    """Parse the words. If that fails, and an option precedes the command, add the remedy to argparse's message."""
+    try:
+        return parser.parse_args(words)
+    except SystemExit as end:
+        command = next((word for word in words if word in COMMANDS), None)
+        if end.code and command and words[0].startswith("--"):
+            option = words[0].partition("=")[0]
+            print(
+                f"coterie: write options after the command: coterie {command} {option} ...", file=sys.stderr
+            )
+        raise
 
 
 def _open_closed_outputs() -> None:

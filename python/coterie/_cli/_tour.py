@@ -335,12 +335,13 @@ def run(*, plain: bool = False) -> None:
                 print(f"{bold}{titles}{usual}", *lines, sep="\n")
     finally:
         logger.setLevel(level)
-    print("\ndocs/recipes.md has complete programs to start from.")
+    print("\ndocs/recipes.md has complete programs to start from. To list all parts, type:")
     # Print this interpreter's path, because other Python installations may not have Coterie.
     here = sys.executable
     with contextlib.suppress(ValueError):  # it is on another drive
         here = min(os.path.relpath(here), here, key=len)
-    print(f'Next: {console.quote(here)} -c "import coterie; help(coterie)"')
+    print(f'  {console.quote(here)} -c "import coterie; help(coterie)"')
+    print("\nNext: follow the twenty-minute tutorial in docs/tutorial.md.")
 
 
 def printable(text: str) -> str:

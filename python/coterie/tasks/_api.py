@@ -13,7 +13,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable
 from datetime import timedelta, tzinfo
 from math import inf
-from typing import Any, Generic, NamedTuple, ParamSpec, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, ParamSpec, Self, TypeVar, cast, overload
 
 from coterie._base import simulated
 from coterie._cluster.client.arguments import refused, seconds, text, wait_timeout, whole_number
@@ -402,6 +402,16 @@ class Task(Generic[P, R_co]):
 
     def __repr__(self) -> str:
         return f"<Task {self.name!r} of {self._store!r}>"
+
+    if not TYPE_CHECKING:  # type checkers would accept any misspelled name
+
+        def __getattr__(self, name: str) -> Any:
+            if name in ("delay", "apply_async"):  # Celery's names
+                raise AttributeError(
+                    f"a task has no method {name!r}: call enqueue(...) to add a job, "
+                    "or options(delay=seconds).enqueue(...) to run it later"
+                )
+            return object.__getattribute__(self, name)  # raises the usual error
 
 
 class Job(Generic[R]):

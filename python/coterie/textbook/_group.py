@@ -54,6 +54,12 @@ def call_if_defined(node: object, method: str, *arguments: object) -> None:
         callback(*arguments)
 
 
+def refuse_count(nodes: object) -> None:
+    """Raise `TypeError` if a program has passed the number of nodes in place of the nodes."""
+    if isinstance(nodes, int):
+        raise TypeError(f"nodes is {nodes}; pass the nodes or their names, such as range({nodes})")
+
+
 def listed(nodes: Iterable[_T], kind: str = "node") -> list[_T]:
     """Return the given nodes as a list, which must not be empty."""
     members = list(nodes)
@@ -114,6 +120,7 @@ class FixedNodes:
     _given = GivenList(None)
 
     def __init__(self, nodes: Iterable[object], kind: str = "node") -> None:
+        refuse_count(nodes)
         self._lineup = listed(nodes, kind)
         self._given = GivenList(nodes)
 

@@ -14,7 +14,7 @@ from coterie.raft import Membership, Node, Status, answers, errors, requests
 from coterie.sim._player.attributes import shown
 from coterie.sim._world import player_of
 from coterie.textbook import _raft_disks
-from coterie.textbook._group import Group, Uncopyable, call_if_defined, index_of, listed
+from coterie.textbook._group import Group, Uncopyable, call_if_defined, index_of, listed, refuse_count
 from coterie.textbook._lists import warning_list
 from coterie.textbook._playing import Playable, names_of
 from coterie.textbook._raft_disks import TIMEOUT
@@ -450,6 +450,7 @@ def raft(nodes: Sequence[Any], value: object = None, *, seed: int = 0) -> Any:
     >>> leader.role, sorted(node.role for node in nodes)
     ('leader', ['follower', 'follower', 'leader', 'observer'])
     """
+    refuse_count(nodes)
     nodes = listed(nodes)
     leader = _Round(nodes, seed=seed).run(value)
     for node in nodes:

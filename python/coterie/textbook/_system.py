@@ -16,7 +16,7 @@ from coterie.textbook import _votes
 from coterie.textbook._by_hand import gossip_player
 from coterie.textbook._copies import Copies
 from coterie.textbook._election import check_threshold, elect, election_player
-from coterie.textbook._group import GivenList, call_if_defined, is_running, is_stopped
+from coterie.textbook._group import GivenList, call_if_defined, is_running, is_stopped, refuse_count
 from coterie.textbook._lists import WatchedList, is_among, is_same_list, without
 from coterie.textbook._nodes import Node, exchange_lock, introduce, separate
 from coterie.textbook._playing import Playable, names_of
@@ -440,8 +440,7 @@ def _as_list(nodes: Any, *, has_backups: bool) -> list[Any]:
         return []
     if isinstance(nodes, str | int) and has_backups:
         return [nodes]
-    if isinstance(nodes, int):
-        raise TypeError(f"nodes is {nodes}; pass the nodes or their names, such as range({nodes})")
+    refuse_count(nodes)
     return list(nodes) if isinstance(nodes, Iterable) and not isinstance(nodes, Node) else [nodes]
 
 

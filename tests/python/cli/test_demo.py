@@ -40,16 +40,29 @@ def test_without_a_command_the_commands_are_listed() -> None:
     assert "demo" in done.stderr
 
 
+@pytest.mark.parametrize(
+    ("line", "has_remedy"),
+    [("--url memory: put a 1", True), ("--url=memory: put a 1", True), ("put --url memory: a", False)],
+)
+def test_an_option_before_the_command_is_refused_with_its_remedy(
+    line: str, capsys: pytest.CaptureFixture[str], *, has_remedy: bool
+) -> None:
+    with pytest.raises(SystemExit) as end:
+        main(line.split())
+    assert end.value.code == 2
+    assert capsys.readouterr().err.endswith("after the command: coterie put --url ...\n") is has_remedy
+
+
 @pytest.mark.slow
-def test_the_tour_has_all_chapters_and_ends_with_what_to_type_next() -> None:
+def test_the_tour_has_all_chapters_and_ends_with_the_tutorial() -> None:
     done = run("demo")
     assert done.returncode == 0, done.stderr
     output = " ".join(done.stdout.split())  # undoes the wrapping of long lines
     for number, chapter in enumerate(_tour.CHAPTERS, 1):
         assert f"{number}. {chapter.__doc__}" in output
-    last = done.stdout.splitlines()[-1]
-    assert last.startswith("Next: ")
-    command = console.split(last.removeprefix("Next: "))
+    *_, to_type, _, last = done.stdout.splitlines()
+    assert "docs/tutorial.md" in last
+    command = console.split(to_type.strip())
     assert "ConsistentHash" in subprocess.run(command, capture_output=True, check=True, text=True).stdout
     assert "\x1b" not in done.stdout, "escape codes are for terminals"
 
@@ -167,7 +180,7 @@ def test_the_tour_fits_a_narrow_terminal(
     _tour.run(plain=True)
     lines = capsys.readouterr().out.splitlines()
     assert len(lines) > 50
-    assert [line for line in lines if len(line) > 80 and not line.startswith("Next: ")] == []
+    assert [line for line in lines if len(line) > 80 and "help(coterie)" not in line] == []
 
 
 @pytest.mark.slow

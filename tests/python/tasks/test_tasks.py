@@ -445,3 +445,26 @@ def test_a_postponement_in_an_exception_group_uses_no_try(tasks):
     job = later.enqueue()
     tasks.work(concurrency=1, burst=True)
     assert job.status() == "waiting"
+
+
+@pytest.mark.parametrize("name", ["delay", "apply_async"])
+def test_celerys_methods_are_missing_and_point_to_enqueue(tasks: Tasks, name: str) -> None:
+    task = tasks.task(abs)
+    with pytest.raises(AttributeError, match=f"no method '{name}': call enqueue"):
+        getattr(task, name)
+    assert name not in dir(task)
+    setattr(task, name, task.enqueue)
+    assert getattr(task, name)(-1).status() == "waiting"
+
+
+def test_a_misspelled_attribute_of_a_task_raises_the_usual_error(tasks: Tasks) -> None:
+    with pytest.raises(AttributeError, match="'Task' object has no attribute 'enque'"):
+        tasks.task(abs).enque(-1)
+
+
+def test_the_mapping_of_all_keys_includes_the_jobs() -> None:
+    with coterie.connect("memory:") as client:
+        job = Tasks("shop", client).task(abs).enqueue(-1)
+        assert {key.partition(b"/")[0] for key in client.kv} == {b"coterie"}
+        client.kv.clear()
+        assert job.status() == "unknown"

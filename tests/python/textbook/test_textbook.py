@@ -626,3 +626,11 @@ def test_a_message_of_raft_by_hand_shows_a_text_and_carries_any_value(value: Any
         leader.respond(followers.response())
     assert leader.log == [value]
     assert not isinstance(value, str) or any(f'1/3 "{value}"]' in line for line in received)
+
+
+@pytest.mark.parametrize("name", ["Paxos", "PaxosAcceptor", "Raft", "RaftLeader", "RaftFollower", "raft"])
+def test_a_number_of_nodes_is_refused_with_a_remedy_that_works(name: str) -> None:
+    create = getattr(textbook, name)
+    with pytest.raises(TypeError, match=r"nodes is 3; .* such as range\(3\)"):
+        create(3)
+    assert create(range(3)) is not None

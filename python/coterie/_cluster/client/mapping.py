@@ -17,7 +17,8 @@ _MISSING = object()
 class KeyValue(keyvalue.KeyValue):
     """The key-value store of a cluster, ordered by key: the attribute `kv` of `coterie.client.Client`.
 
-    It is also a mutable mapping: ``dict(kv)`` and ``kv.pop("key")`` work.
+    It is also a mutable mapping: ``dict(kv)`` and ``kv.pop("key")`` work. The mapping covers the whole store, so
+    iteration and `clear` include the keys of queues, jobs and shared objects, which begin with ``coterie/``.
 
     Keys and values may be str or bytes; the store returns bytes. All operations are linearizable: a read sees
     every write that was acknowledged before the read began.
@@ -40,7 +41,7 @@ class KeyValue(keyvalue.KeyValue):
     """
 
     def keys(self) -> KeysView[bytes]:
-        """Return a view of all keys, in order."""
+        """Return a view of all keys, in order, including those of queues and jobs."""
         return KeysView(self)
 
     def values(self) -> list[bytes]:
@@ -80,7 +81,7 @@ class KeyValue(keyvalue.KeyValue):
         return value
 
     def clear(self) -> None:
-        """Delete all keys."""
+        """Delete all keys, including those under ``coterie/``, which hold the queues, jobs and shared objects."""
         self.delete(prefix="")
 
     def __getitem__(self, key: Key) -> bytes:
@@ -99,6 +100,7 @@ class KeyValue(keyvalue.KeyValue):
         return isinstance(key, (str, bytes)) and self.get(key) is not None
 
     def __iter__(self) -> Iterator[bytes]:
+        """Iterate over all keys, in order, including those of queues and jobs."""
         # Read all keys up front, at one revision, so that the caller can change the store while iterating.
         return iter([entry.key for entry in self.range(keys_only=True)])
 

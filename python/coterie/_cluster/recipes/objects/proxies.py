@@ -198,6 +198,13 @@ def _operator(name: str) -> Callable[..., object]:
     return operate
 
 
+def _refuse_in_place(_counter: Proxy, number: object) -> object:
+    """Answer ``+=`` and ``-=`` on a counter. Operands other than numbers may have a reflected operator."""
+    if type(number) in (int, float):
+        raise TypeError("a counter has no += or -=: call its method add, as in add(1) or add(-1)")
+    return NotImplemented
+
+
 @functools.cache
 def class_for(base: type[Proxy], kind: type, *, reads_locally: bool, operators_wait: bool) -> type:
     """Return a subclass of `base` with the methods and operators of `kind`."""
@@ -218,5 +225,7 @@ def class_for(base: type[Proxy], kind: type, *, reads_locally: bool, operators_w
     if reads_locally and _is_dict(kind):
         del members["__getitem__"]
         members["__slots__"] = ("__getitem__",)
+    if kind is Tally:
+        members["__iadd__"] = members["__isub__"] = _refuse_in_place
     members |= {"_kind": kind, "_reads_locally": reads_locally, "_operators_wait": operators_wait}
     return type(base.__name__, (base,), members)
