@@ -175,9 +175,15 @@ def test_the_guard_sees_mentions_without_a_link() -> None:
 @pytest.mark.slow
 @pytest.mark.ci
 def test_the_tests_of_protocols_run_under_pytest(tmp_path) -> None:
-    page = (ROOT / "docs/testing-protocols.md").read_text(encoding="utf-8")
-    for name, (code, _) in zip(["test_counter.py", "test_gossip.py"], BLOCK.findall(page), strict=True):
-        (tmp_path / name).write_text(code, encoding="utf-8")
+    page = (ROOT / "docs/simulation.md").read_text(encoding="utf-8")
+    programs = [code for code, _ in BLOCK.findall(page)]
+    [counter] = [code for code in programs if "def test_numbers_are_unique" in code]
+    [gossip] = [code for code in programs if "class Gossip" in code]
+    [test_of_gossip] = re.findall(r"^```py\n(.*?)^```$", page, flags=re.MULTILINE | re.DOTALL)
+    (tmp_path / "test_counter.py").write_text(counter, encoding="utf-8")
+    (tmp_path / "test_gossip.py").write_text(
+        f"import coterie.testing\n{gossip}{test_of_gossip}", encoding="utf-8"
+    )
     report = run_python("-m", "pytest", "-q", cwd=tmp_path).stdout
     assert "FAILED test_counter.py::test_numbers_are_unique" in report
     assert "1 failed, 1 passed" in report
