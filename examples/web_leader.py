@@ -2,6 +2,9 @@
 
 gunicorn --workers 4 --chdir examples web_leader:app    # each worker imports this module, and takes part
 python examples/web_leader.py 8000                      # a single worker, without gunicorn
+
+Threads do not survive a fork, so each worker must start its own. With `gunicorn --preload`, start it in the
+`post_fork` hook. On macOS, use a `file://` address instead of `shm://`.
 """
 
 import os

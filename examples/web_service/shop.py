@@ -1,6 +1,15 @@
-"""A web shop whose workers share a queue, an object and a cache. docs/recipes.md explains it.
+"""A web shop whose workers share a queue, an object and a cache.
 
+Each request puts an order into the queue. Workers look up its price through the cache, and record the charge in the
+object. A job may run twice, so a second charge for the same order is ignored. During a cluster outage, the service
+responds with status 503. Start a cluster, and then run in this directory:
+
+pip install fastapi gunicorn uvicorn-worker
 SHOP_CLUSTER=coterie://127.0.0.1:7433 gunicorn shop:app --workers 2 --worker-class uvicorn_worker.UvicornWorker
+curl -X PUT 'localhost:8000/orders/1?article=tea'; curl localhost:8000/charges
+
+To deploy changed code, start the new release, and then send SIGTERM to the old one. Each old worker closes its
+client, which returns unfinished jobs to the queue.
 """
 
 import asyncio
