@@ -301,9 +301,12 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
     -----
     A worker imports your modules again. With ``settings=["shop.config", "shop.flags.DRY_RUN"]`` in
     ``joblib.parallel_config``, it then gets the current values of exactly those modules or globals. With
-    ``settings=False``, it has only what its own imports set up. By default, it takes over the plain data that the program
-    has changed. If one of a module's changes cannot be copied, such as a connection, it takes none of them, and you get
-    a `RuntimeWarning`.
+    ``settings=False``, it has only what its own imports set up. By default, it gets the plain data that the program
+    has changed, with the limits that `coterie.tasks.Tasks.work` describes.
+
+    A change of a named setting starts new workers, so that no cache outlives it. Without `settings`, a changed
+    global does so only if the program has patched a function, or if the calls may have cached something: in a
+    global that is created at its first use, a module's dict, a cached function or a ``cached_property``.
 
     With ``fork=True``, the workers inherit everything instead, including connections. They are also forked, with a
     warning, for calls whose modules cannot be imported twice.

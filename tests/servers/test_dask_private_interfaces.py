@@ -6,12 +6,11 @@ import contextlib
 import inspect
 import pkgutil
 import re
-from pathlib import Path
 
 import distributed
 import pytest
 
-from coterie import bag
+from coterie import bag, use_engine
 from coterie._base.borrowed import distributed as borrowed
 from coterie._distributed.dask_plugin import Handlers
 from support.waiting import eventually
@@ -120,9 +119,8 @@ def test_a_client_takes_the_message_task_erred(client):
     assert {"key", "exception", "traceback"} <= inspect.signature(handler).parameters.keys()
 
 
-def test_the_command_in_the_manual_removes_the_plugin():
-    page = (Path(__file__).parents[2] / "docs" / "special-cases.md").read_text(encoding="utf-8")
-    name = re.search(r'client\.unregister_scheduler_plugin\("(.+)"\)', page)[1]
+def test_the_documented_command_removes_the_plugin():
+    name = re.search(r'client\.unregister_scheduler_plugin\("(.+)"\)', use_engine.__doc__)[1]
     assert name == Handlers.name
     total = bag.from_sequence(range(4), npartitions=2).sum()
     with new_cluster() as cluster, distributed.Client(cluster, set_as_default=False) as operator:

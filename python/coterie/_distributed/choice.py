@@ -111,6 +111,11 @@ def use_engine(engine: object) -> Iterator[None]:
     one function assigns both a global that is sent and one that cannot be, such as a flag and a connection, neither
     is sent. A pool's initializer overrides the values that are sent.
 
+    When a computation or a pool needs it, Coterie installs a plugin on Dask's scheduler. It counts unfinished
+    tasks, shows the demand of pools to an adaptive cluster, and reports tasks that can never run. To remove it,
+    call ``client.unregister_scheduler_plugin("coterie-handlers-3")`` while no Coterie program is connected. The
+    scheduler needs Coterie itself only for a pool's `retries`, and when you pass arrays or bags to Dask's client.
+
     Examples
     --------
     >>> import coterie, coterie.array as da

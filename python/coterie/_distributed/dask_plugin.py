@@ -24,7 +24,7 @@ class Handlers(SchedulerPlugin):  # type: ignore[misc] # Dask has no types here
     It also reports the tasks that can never run.
     """
 
-    # docs/special-cases.md gives this name.
+    # The docstring of `use_engine` gives this name.
     name = "coterie-handlers-3"
     idempotent = True
 

@@ -122,6 +122,11 @@ class Pool(multiprocessing.pool.Pool):
     handler for it, Ctrl-C only ends the wait, and all items still run. An item whose result was being unpickled fails
     with `KeyboardInterrupt`, and an `imap` that was submitting a chunk is canceled.
 
+    **Pipes, sockets and PyTorch's tensors** travel as file descriptors. As in multiprocessing, a task shares a
+    tensor's memory with your process, even if the tensor is a global of a lambda. If a worker dies, a retry and the
+    rest of its chunk fail with `TaskError`, because a descriptor can be received only once. So pass a model in
+    `initargs`.
+
     **Notebooks.** Calls from earlier cells finish on the old workers. To notice that a global has changed, the pool
     compares 64 KiB of its value (a map also 8 MiB of its arrays) and a sample of the rest. It warns if it cannot send
     a changed global, or must keep its workers because a fork has become unsafe.

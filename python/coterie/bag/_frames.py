@@ -29,6 +29,17 @@ class LazyFrame(Item):
 
     With ``dask[dataframe]`` installed, it also has the columns and methods of a Dask data frame with the same rows.
 
+    Notes
+    -----
+    ``frame.copy()`` is a plain Dask data frame. Use it for Dask's `apply` and `to_delayed`, for operators other
+    than ``==`` and ``!=``, and for functions such as ``dd.concat``.
+
+    Dask computes the results of a data frame's methods, and their index starts at 0 in each partition. So does the
+    index of ``frame.compute()`` after you assign or delete a column. If you compute such results together with
+    ``frame``, the bag's steps run twice, unless you pass ``frame.copy()`` in its place.
+
+    Without `meta`, the first 100 elements are computed once more to find the columns and their types.
+
     Examples
     --------
     >>> from coterie import bag

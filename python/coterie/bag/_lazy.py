@@ -186,6 +186,17 @@ def compute(*args: object, **settings: Unpack[Settings]) -> tuple[Any, ...]:
     resources : dict, optional
         What each task on a cluster needs, such as ``{"GPU": 1}``.
 
+    Notes
+    -----
+    Dask's `compute` and `persist`, and those of its client, also run a shared step once. They warn and run it for
+    each use if its elements cannot be pickled or do not equal their copies, as with NaN. A client that still holds
+    an earlier result of one of the bags computes that bag separately, so build on the bag that `persist` returned.
+
+    Spawned workers get copies of the globals of your script or notebook, and import other modules again. A global
+    that refers to an object of such a module, such as a sentinel, refers to the worker's own object, so ``is``
+    still works. Arrays, data frames and containers of over 128 items are copied instead. With ``engine=pool``, the
+    rules of :doc:`/pool` apply.
+
     Examples
     --------
     >>> from coterie import bag

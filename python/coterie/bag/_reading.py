@@ -76,6 +76,15 @@ def read_text(
     extends to the new end. A file in blocks that shrinks, or whose CSV header changes, raises an error. So does a
     truncated compressed file, but a file of 0 bytes counts as empty.
 
+    From a web server or S3, a small file or a block takes one request. Creating the bag takes a listing, or else
+    one request for each file that you name. A file that `blocksize` splits takes one more then, and one in each
+    computation, to look up its version.
+
+    Retries wait as long as the server's ``Retry-After`` header asks, up to 8 seconds in all. The S3 client's own
+    retries come first, and ignore that header; set their number in `storage_options`. Coterie adds its own only if
+    the header is present, or if that client has made none. With other file systems, only listing and opening are
+    retried. A directory that cannot be listed is an error, at any depth.
+
     Examples
     --------
     >>> import pathlib, tempfile

@@ -108,6 +108,14 @@ class Ring(Subclassable, _coterie.Ring, Generic[Node]):
     ConfigError
         A setting is wrong, or two nodes have the same name.
 
+    Notes
+    -----
+    A subclass's `add_node` gets the first nodes only if its ``__init__`` passes them to ``super().__init__``. If it
+    passes nothing, ``MyRing(nodes)`` still has these nodes, because the base class takes the arguments of that
+    call.
+
+    A subclass may keep its own data in ``virtual_nodes`` and ``hash_function``. The ring does not use it.
+
     Examples
     --------
     >>> from coterie.ring import ConsistentHash, Ring

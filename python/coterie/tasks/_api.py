@@ -72,7 +72,8 @@ class Tasks(HasStore):
         The space for all results, in bytes or like ``"1 GiB"``. The oldest results are evicted to stay within it. On
         Coterie's members, results also use at most an eighth of the store's free space.
     reserve
-        The fraction of the store's quota that a backlog must leave free for locks and other keys.
+        The fraction of the store's quota that a backlog must leave free for locks and other keys. If other data has
+        filled the store, `Task.enqueue` succeeds until the jobs take about as much space as is still free.
     **settings
         `tries`, `ttl` and `retry_delays`, as for `coterie.client.Client.queue`.
 
@@ -277,10 +278,25 @@ class Tasks(HasStore):
         unsafe or impossible, for example because a connection is open, they receive the tasks as pickles.
 
         With ``settings=["shop.config", "shop.flags.DRY_RUN"]``, a process gets the program's values of exactly those
-        modules or globals after its import. With ``settings=False``, it gets none. By default, it takes over the plain
-        data that the program has changed. If one of a module's changes cannot be copied, such as a connection, it takes
-        none of them, and you get a `RuntimeWarning`. With `fork`, or if the import fails, the processes are forked and
-        inherit everything, including connections.
+        modules or globals after its import. With ``settings=False``, it gets none. With `fork`, or if the import fails,
+        the processes are forked and inherit everything, including connections.
+
+        Without `settings`, a process gets the plain data that the program has changed since the import, as in
+        ``config.RATE = 2``. To find it, Coterie compares all globals of your modules, which takes time in a large
+        program. It has to guess about a global that is created at its first use, that each import computes anew, or
+        that jobs change too, and gives a `RuntimeWarning` where it is unsure. **If a job depends on such a global,
+        pass** `settings`. A process then gets the program's value if you name the global, and otherwise has its own.
+
+        Without `settings`, a process also gets none of a module's changes if one of them cannot be copied, and you
+        get a warning. That applies to a connection, and to a value of over 64 MiB, or of over 1 MiB if the code
+        does not use its name. Warning filters, global random seeds and `threading.local` values are not copied.
+
+        Programs that a job starts end with its process. To let one outlive it, pass ``start_new_session=True`` to
+        `subprocess.Popen`, or on Windows ``creationflags=CREATE_BREAKAWAY_FROM_JOB``.
+
+        A job's process never serves a ``local:`` directory. The worker serves those of the tasks and of Django's
+        caches. If jobs use another one, connect to it when your module is imported, so that the worker serves it
+        too.
 
         With a ``memory:`` client and only `burst`, the jobs run as in `drain`, except that periodic jobs are enqueued
         and delayed jobs stay.

@@ -66,6 +66,29 @@ def from_dask(x: Any) -> Array:
     so that each selection of columns has its rows in the same order. Arrays from `values` or `to_dask_array` are
     shuffled separately; estimators warn if those shuffles differ in their methods or numbers of partitions.
 
+    Notes
+    -----
+    **Clusters.** If a `distributed.Client` is Dask's default scheduler when you pass a Dask array without
+    `from_dask`, its workers compute and hold that array's chunks, even with ``scheduler="synchronous"``. This does
+    not apply inside a task, or to an expression that is pickled or that a forked child inherits. If that array is
+    persisted on the cluster, the function that you call waits for it, and keeps a local copy if it has at most
+    128 MiB. You need that copy to compute the result after the client has closed, or in a forked child.
+
+    **Masks.** `from_dask`, `map_blocks` and `store` treat a masked Dask array like Coterie's own. If you pass it
+    directly to other functions, these rules apply:
+
+    - Ufuncs return a Dask array. They also do so for a Dask array of unknown length.
+    - Histograms, covariances, FFTs, decompositions and solvers ignore the mask, as in NumPy. So do `where`,
+      `select`, `isin`, `digitize`, `einsum` and some others whose NumPy versions ignore it.
+    - Extremes, quantiles and cumulative functions that skip nan, such as `nanmax`, replace masked floats by nan.
+    - The rest read the mask at once, in an extra pass, and drop it if it hides nothing.
+
+    A Dask array can have masked chunks without declaring so, as after boolean indexing. Coterie then builds the
+    expression again, and computes some chunks twice. Where it cannot, as with `from_dask`, writes or xarray, it
+    raises a `TypeError` that says how to declare the mask.
+
+    Examples
+    --------
     >>> import dask.array
     >>> da.from_dask(dask.array.ones((4, 4), chunks=2)).sum().compute()
     np.float64(16.0)

@@ -54,6 +54,16 @@ def from_zarr(
     **kwargs
         Other arguments of `zarr.open_array`.
 
+    Notes
+    -----
+    Coterie reads chunks from directories and through fsspec, and writes them to directories, on its own threads. It
+    does so for the codecs Zstandard, Blosc, gzip, zlib, LZ4 and CRC32C, even if xarray has opened the store. It
+    leaves the rest to zarr-python: shards, filters, uneven chunk grids, other stores, and subclasses or wrappers of
+    stores.
+
+    If zarr opens a URL, all ranges that one computation reads from a shard come from one version, or the read
+    raises `OSError`. On a cluster, that holds only within each read.
+
     Examples
     --------
     >>> import tempfile

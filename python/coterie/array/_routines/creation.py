@@ -521,6 +521,11 @@ def from_array(
     within one chunk of the array. An array of Python objects is computed whole; it is one chunk by default, and other
     ``"auto"`` chunks raise an error.
 
+    A FITS table with scaled or boolean columns is loaded at once, to decode them.
+
+    Coterie cannot tell whether a remote file changes if you have opened it yourself, as for HDF5. The file objects
+    of s3fs check that, but those for web servers do not.
+
     Examples
     --------
     >>> import numpy as np

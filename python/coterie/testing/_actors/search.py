@@ -110,6 +110,29 @@ def actors(
         Classes, functions, and names of packages or modules that model other systems. They run without interruption,
         even if they use a database.
 
+    Notes
+    -----
+    **Helpers.** If a function can be interrupted, so can the functions that are defined inside it, the module-level
+    functions that it names, and the methods of its own class, including inherited ones. So can the static and class
+    methods of another class, unless that class has class variables. The test itself is never interrupted, so a
+    function does not become a helper by being defined there.
+
+    **Long leases.** A pause or an outage can outlast a `ttl` of up to a fifth of `seconds`, by default two minutes.
+    It makes a lock with a longer `ttl` expire early instead. A pause does the same to an expiring key that an actor
+    writes under a condition and later deletes, because that key serves as a lock.
+
+    **Time.** The runs begin at a fixed time, so that they repeat. But fixtures may have created timestamps or
+    tokens with the real time. So the runs begin at the real time if the test calls ``datetime.now``, or if it fails
+    at the fixed time and passes at the real one.
+
+    **Imports.** An import runs in the simulation from its first ``connect()`` without an address, or if the test
+    reloads the module. One that fails outside with an error of Coterie's runs again in the simulation.
+
+    **Lock files.** A crash does not remove a file whose existence is the lock. An actor that polls for it does so
+    until `seconds` are over, so a lower value gives the report sooner.
+
+    **Reports.** The line ``Cause:`` names an outdated read only if the actor has exactly one.
+
     Examples
     --------
     >>> import coterie.testing

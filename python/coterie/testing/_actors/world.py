@@ -467,6 +467,12 @@ class ActorWorld:
         database
             The path of an SQLite file, or the URL or connection string of a PostgreSQL database. SQLAlchemy's URLs
             work, too. Name only a database that nothing else uses meanwhile.
+
+        Notes
+        -----
+        The reset also happens if the test fails or is interrupted. An SQLite file is copied back whole. PostgreSQL
+        needs psycopg 3.2 or later. Its reset restores rows and sequences, but undoes no change of the schema other
+        than new tables, and leaves out foreign tables, large objects and the tables of extensions.
         """
         with really():
             self._resets.add(database)

@@ -83,7 +83,8 @@ class _Lock(BaseLock[Core, Hold]):
         timeout
             Seconds to wait; None, or -1 as in the module `threading`: no limit.
             Ctrl-C ends the wait, and gives up the place in the queue. A free lock is acquired even if reaching the
-            members takes longer, by up to five seconds.
+            members takes longer, by up to five seconds. That extra wait ends sooner if the member has been silent for
+            one second, or if connecting has taken two.
 
         Raises
         ------

@@ -121,6 +121,16 @@ def connect(
 
     Notes
     -----
+    A client whose URL lists only observers uses another member while they cannot complete a read within a second.
+    It tries to return after pauses that grow to a minute. Once it has changed the membership, it follows the
+    leader.
+
+    A client finishes a write of 64 KiB or more before it moves to another member. It moves earlier only if
+    its own member stops, is silent or is cut off, or still lags after half of the write's timeout.
+
+    If an application under uWSGI connects at import, use ``--lazy-apps``. Otherwise a reload closes the master's
+    files as if it were killed, and Coterie may log a panic about a bad file descriptor.
+
     :doc:`/backends` compares the guarantees of etcd, ZooKeeper, Redis and local files. These rules hold for all of them:
 
     - The server's certificate is verified against the authority in `tls`, or else against those that OpenSSL trusts.
@@ -480,8 +490,21 @@ class Client(BaseClient):
 
         Notes
         -----
-        You can change your class between deployments. "Deploying changed code" in :doc:`/objects` says how, and
-        "Details of deployments" lists which code is compared and when `version` must increase.
+        You can change your class between deployments. "Deploying changed code" in :doc:`/objects` says how. While
+        processes with different code change an object, and for a minute afterward, every call writes a snapshot,
+        which is slower.
+
+        To tell whether two processes have the same code, Coterie compares the version of Python, the object's
+        class, its bases, and the classes of its initial attributes. It also compares the functions, classes,
+        constants and modules of your program that these classes use. It does not see the following, so increase
+        `version` if a change to one of them alters a method's effect:
+
+        - Installed libraries, files, environment variables, and imported modules without a ``.py`` file.
+        - The classes of arguments and nested values, unless an annotation names them and they are imported outside
+          ``if TYPE_CHECKING:``.
+        - Data that other modules put into a mutable value.
+        - Global instances of a library's classes, unless the variable's name is uppercase.
+        - Anything that is looked up by a computed name or through `importlib`.
         """
         replica = functools.partial(Replica, text("name", name), factory, codec, version, migrate)
         modes = {"linearizable": linearizable, "replay": replay}
@@ -532,6 +555,9 @@ class Client(BaseClient):
 
         `ttl` is the number of seconds for which an address stays listed after its machine loses power or its
         network connection. Use the same value in all processes.
+
+        After the cluster is restored from a backup, ``coterie proxy`` keeps its old backends until the first server
+        registers again. It then uses only the registered servers, so restart them all together.
         """
         return Service(await ServiceFollower(self._context(), name, ttl, self._registered).follow())
 
@@ -598,6 +624,7 @@ class Client(BaseClient):
 
         - ``invalidate(*args, **kwargs)`` deletes the result for these arguments. A computation that is in
           progress returns its result to its caller, but does not store it.
+          For a class method on Python 3.13 and later, pass the class as the first argument.
         - ``delete()`` does the same for all results under this name.
         - ``close()`` makes later calls in this process raise `StoppedError`. The results stay available to
           other processes.

@@ -9,7 +9,7 @@ A fingerprint differs between versions of Python, and covers:
 A list, set or dict counts as a constant if its name is uppercase or it is a public class attribute, unless the covered
 functions modify it. For any other mutable value, the fingerprint covers the whole modules of those functions instead.
 
-"Details of deployments" in the manual lists what is not covered. A function's annotations are all ignored if one of
+The docstring of `Client.object` lists what is not covered. A function's annotations are all ignored if one of
 them needs `TYPE_CHECKING`. A module's file is not covered if it is replaced while the process runs.
 """
 
