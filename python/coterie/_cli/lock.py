@@ -22,6 +22,7 @@ exit status is the command's, or {_BUSY} if the lock was busy or --wait ran out,
 
 If a signal ends the command, the exit status is 128 plus the signal's number. It is 126 if the command could
 not be started, 127 if it was not found, and 1 if the cluster was found unavailable or refused the client.
+Noticing that a member hangs takes about two seconds, so a shorter --wait gives {_BUSY} instead.
 
 The command inherits all open file descriptors, as it does under flock or env.
 
