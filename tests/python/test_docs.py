@@ -22,6 +22,7 @@ OPTIONAL = (
     "coterie._distributed.dask",
     "coterie._distributed.dask_plugin",
     "coterie._distributed.ray",
+    "coterie._distributed.ray_objects",
     "coterie._cluster.backends.zookeeper.session",
     "coterie.tasks._django",
     "coterie.tasks._django_tests",
