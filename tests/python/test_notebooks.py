@@ -8,8 +8,25 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 NOTEBOOKS = sorted((ROOT / "notebooks").glob("*.ipynb"))
-EXERCISES = (ROOT / "docs/protocols.md").read_text(encoding="utf-8").split("## Find an exercise")[1]
-ROWS = EXERCISES.strip().split("\n\n")[0].splitlines()[2:]
+# The notebooks to which each guide links.
+GUIDES = {
+    "arrays": ["06_arrays", "10_xarray"],
+    "bags": ["08_data"],
+    "balancing": ["11_rings_and_balancers"],
+    "learning": ["07_learning"],
+    "pool": ["05_pool"],
+    "protocols": [
+        "01_election",
+        "09_ledger",
+        "12_paxos",
+        "13_atomic_commit",
+        "14_gossip",
+        "16_groups_of_nodes",
+    ],
+    "rings": ["11_rings_and_balancers"],
+    "simulation": ["01_election", "02_partition"],
+    "testing": ["15_testing_an_application"],
+}
 
 
 def code_cells(path):
@@ -37,10 +54,8 @@ def test_the_notebooks_that_the_readme_offers_to_disturb_have_a_live_player():
         assert live["outputs"] == [], "a saved widget shows an error, because its kernel has ended"
 
 
-@pytest.mark.parametrize("row", ROWS, ids=lambda row: row.split("|")[1].strip())
-def test_an_exercise_leads_to_an_import_and_a_notebook(row):
-    _, statement, links = row.strip("|").split("|")
-    exec(statement.strip(" `"), {})
-    paths = [(ROOT / "docs" / link).resolve() for link in re.findall(r"\]\((.*?)\)", links)]
-    assert paths
-    assert set(paths) <= {path.resolve() for path in NOTEBOOKS}
+@pytest.mark.parametrize(("guide", "notebooks"), GUIDES.items(), ids=GUIDES)
+def test_a_guide_links_to_its_notebooks(guide, notebooks):
+    page = (ROOT / f"docs/{guide}.md").read_text(encoding="utf-8")
+    linked = set(re.findall(r"\]\(\.\./notebooks/(\w+)\.ipynb\)", page))
+    assert set(notebooks) <= linked <= {path.stem for path in NOTEBOOKS}
