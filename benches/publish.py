@@ -23,6 +23,7 @@ from collections.abc import Mapping, Sequence
 from html import escape
 from pathlib import Path
 from statistics import geometric_mean, median
+from typing import NamedTuple
 
 from figures import VARIABLE, Figure
 
@@ -57,14 +58,25 @@ TABLES = {
     "balancers": "bench_pickers.py --backends 10",
 }
 #: The tables that show only their extremes and their losses. Their mean covers all workloads.
-ABRIDGED = {"cliffs", "arrays", "functions", "Zarr", "netCDF", "cluster arrays", "balancers"}
+ABRIDGED = {
+    "programs",
+    "cliffs",
+    "arrays",
+    "fused programs",
+    "functions",
+    "array operations",
+    "Zarr",
+    "netCDF",
+    "cluster arrays",
+    "balancers",
+}
 #: The rows of the README: a title, a table, a peer, and a pattern. Several matching workloads count by their
 #: geometric mean. A title names each option of Coterie's that differs from the default.
 HEADLINES = [
     ("14 programs on a pool", "programs", "multiprocessing", ""),
     ("20 array programs in memory", "fused programs", "the fastest of JAX, Dask and NumPy", ""),
     ("21 xarray workflows on Zarr files", "Zarr", "Dask with flox", ""),
-    ("counting words in files", "bags", "dask.bag", "word count"),
+    ("counting words in files, a chain that runs in compiled code", "bags", "dask.bag", "word count"),
     ("a backlog of jobs on 1 member, `--concurrency 8`", "tasks", "dramatiq", "backlog, in eight processes"),
     ("jobs that wait, on 1 member, `--concurrency 500 --processes 1`", "tasks", "dramatiq", "500 jobs"),
     ("durable writes on 3 members, 256 in flight", "members", "etcd", "put, 256 in flight"),
@@ -80,8 +92,15 @@ SPREAD = 1.2
 LOSS = 0.95
 
 Tables = Mapping[str, Sequence[Figure]]
-#: A title, a peer and a speedup.
-Headline = tuple[str, str, float]
+
+
+class Headline(NamedTuple):
+    """A row of the README, and a bar of the chart."""
+
+    title: str
+    peer: str
+    speedup: float
+    is_level: bool = False
 
 
 def measure(name: str, directory: Path) -> list[Figure]:
@@ -135,13 +154,24 @@ def extremes(figures: Sequence[Figure]) -> list[Figure]:
     return [figure for figure in figures if figure in outermost or figure.speedup < LOSS]
 
 
+def is_level(figure: Figure) -> bool:
+    """Return whether the range of a figure's speedups includes 1, once it is rounded as in the tables."""
+    speedups = [float(f"{each:.2g}") for each in figure.speedups]
+    return min(speedups) <= 1 <= max(speedups)
+
+
 def speedup_with_range(figure: Figure) -> str:
-    """Return a figure's speedup, and the range of its rounds if they differ much."""
+    """Return a figure's speedup, the range of its rounds if they differ much, and whether it is level."""
     least = min(figure.speedups)
     greatest = max(figure.speedups)
-    if greatest < SPREAD * least:
-        return speedup(figure.speedup)
-    return f"{speedup(figure.speedup)} ({rounded(least, 2)}–{rounded(greatest, 2)})"
+    text = speedup(figure.speedup)
+    notes = []
+    if greatest >= SPREAD * least:
+        notes.append(f"{rounded(least, 2)}–{rounded(greatest, 2)}")
+    if is_level(figure):
+        text = rounded(figure.speedup, 2)
+        notes.append("level")
+    return f"{text} ({', '.join(notes)})" if notes else text
 
 
 def table(figures: Sequence[Figure], *, is_abridged: bool = False) -> str:
@@ -169,7 +199,11 @@ def headlines(tables: Tables) -> list[Headline]:
     rows = []
     for title, name, peer, part in HEADLINES:
         figures = [each for each in tables[name] if each.peer == peer and part in each.workload]
-        rows.append((title, peer, geometric_mean(each.speedup for each in figures)))
+        if len(figures) == 1:
+            rows.append(Headline(title, peer, figures[0].speedup, is_level(figures[0])))
+        else:
+            mean = geometric_mean(each.speedup for each in figures)
+            rows.append(Headline(f"{title}, geometric mean", peer, mean))
     return rows
 
 
@@ -181,7 +215,7 @@ def label(text: str, left: float, baseline: float, *, character_width: float = 6
 
 def chart(rows: Sequence[Headline]) -> str:
     """Return an SVG of bars on a logarithmic scale, which begin at the peer's speed. Each is below its label."""
-    logarithms = [0, *(math.log(ratio) for *_, ratio in rows)]
+    logarithms = [0, *(math.log(row.speedup) for row in rows)]
     scale = 540 / (max(logarithms) - min(logarithms) or 1)
     origin = 16 - scale * min(logarithms)
     height = 40 * len(rows) + 48
@@ -192,15 +226,19 @@ def chart(rows: Sequence[Headline]) -> str:
         f'<rect x="1" y="1" width="638" height="{height - 2}" rx="10" fill="#f9fafb" stroke="#9ca3af"/>',
         f'<g font-weight="bold">{heading}</g>',
     ]
-    for number, (title, peer, ratio) in enumerate(rows):
+    for number, row in enumerate(rows):
         top = 58 + 40 * number
-        end = origin + scale * math.log(ratio)
-        color = "#2563eb" if ratio >= 1 else "#dc2626"
+        end = origin + scale * math.log(row.speedup)
+        if row.is_level:
+            color, result = "#9ca3af", "level"
+        else:
+            color = "#2563eb" if row.speedup >= 1 else "#dc2626"
+            result = f"{rounded(row.speedup, 2)}×"
         parts += [
-            label(f"{title} ({peer})".replace("`", ""), 16, top - 6),
+            label(f"{row.title} ({row.peer})".replace("`", ""), 16, top - 6),
             f'<rect x="{min(origin, end):.1f}" y="{top}" width="{abs(end - origin):.1f}" height="12" fill="{color}"/>',
             f'<path d="M{origin:.1f} {top - 2}v16" stroke="#4b5563"/>',
-            label(f"{rounded(ratio, 2)}×", max(origin, end) + 6, top + 11, character_width=7.2),
+            label(result, max(origin, end) + 6, top + 11, character_width=7.2),
         ]
     return "\n".join(["<!-- Generated by benches/publish.py. Do not edit. -->", *parts, "</svg>\n"])
 
@@ -228,7 +266,7 @@ def write(tables: Tables, root: Path) -> None:
     contents = {name: table(figures, is_abridged=name in ABRIDGED) for name, figures in tables.items()}
     if tables.keys() == TABLES.keys():
         rows = headlines(tables)
-        summary = [[title, peer, speedup(ratio)] for title, peer, ratio in rows]
+        summary = [[row.title, row.peer, "level" if row.is_level else speedup(row.speedup)] for row in rows]
         contents["headlines"] = markdown([["Work", "Compared with", "Times as fast"], *summary])
         contents["machine"] = machine()
         (root / "docs/pictures/speed.svg").write_text(chart(rows), encoding="utf-8")

@@ -28,6 +28,22 @@ def test_a_table_shows_losses_in_bold_and_the_range_of_rounds_that_differ() -> N
     ]
 
 
+@pytest.mark.parametrize(
+    ("rounds", "cell"),
+    [
+        ([0.9, 1.3, 1.5], "1.3 (0.90–1.5, level)"),
+        ([0.6, 0.7, 1.2], "0.70 (0.60–1.2, level)"),
+        ([0.98, 1.1, 1.12], "1.1 (level)"),
+        ([1.04, 1.3, 1.5], "1.3 (1.0–1.5, level)"),
+        ([1.06, 1.3, 1.5], "1.3 (1.1–1.5)"),
+        ([0.6, 0.7, 0.99], "**0.70** (0.60–0.99)"),
+    ],
+)
+def test_a_speedup_is_level_if_its_rounded_range_includes_one(rounds: list[float], cell: str) -> None:
+    figure = publish.Figure("start", "peer", "s", rounds, [1, 1, 1])
+    assert publish.table([figure]).splitlines()[2] == f"| start | 1.00 s | {cell} |"
+
+
 def test_a_workload_has_one_row_for_all_its_peers() -> None:
     figures = [
         publish.Figure("put", "slow", "/s", [100], [200]),
@@ -58,6 +74,23 @@ def test_a_run_of_one_table_changes_only_that_table(tmp_path: Path) -> None:
     assert all("77" in line or "---" in line or "Workload" in line for line in after - before)
 
 
+def test_the_readme_and_the_chart_label_geometric_means_and_level_results(tmp_path: Path) -> None:
+    (tmp_path / "docs/pictures").mkdir(parents=True)
+    for page in ["README.md", "docs/benchmarks.md"]:
+        shutil.copy(ROOT / page, tmp_path / page)
+    tables = {name: [publish.Figure("other", "peer", "s", [1], [2])] for name in publish.TABLES}
+    for _, name, peer, part in publish.HEADLINES:
+        tables[name].append(publish.Figure(part, peer, "s", [0.9, 2, 3], [1, 1, 1]))
+    tables["programs"].append(publish.Figure("second", "multiprocessing", "s", [8], [1]))
+    publish.write(tables, tmp_path)
+    readme = (tmp_path / "README.md").read_text("utf-8")
+    assert "| 14 programs on a pool, geometric mean | multiprocessing | 4.0 |" in readme
+    assert "| starting a pool | multiprocessing | level |" in readme
+    labels = list(ET.parse(tmp_path / "docs/pictures/speed.svg").getroot().itertext())
+    assert "14 programs on a pool, geometric mean (multiprocessing)" in labels
+    assert labels.count("level") == len(publish.HEADLINES) - 1
+
+
 def test_a_run_replaces_each_table_and_the_chart_and_no_other_text(tmp_path: Path) -> None:
     (tmp_path / "docs/pictures").mkdir(parents=True)
     pages = ["README.md", "docs/benchmarks.md"]
@@ -78,8 +111,10 @@ def test_a_run_replaces_each_table_and_the_chart_and_no_other_text(tmp_path: Pat
 
 @pytest.mark.slow
 def test_the_chart_clips_no_label_in_a_wide_font(tmp_path: Path) -> None:
-    rows = [(title, peer, 0.012 * 3**n) for n, (title, peer, *_) in enumerate(publish.HEADLINES)]
-    chart = publish.chart([*rows, ("a very long title " * 9, "peer", 1.0)])
+    rows = [
+        publish.Headline(title, peer, 0.012 * 3**n) for n, (title, peer, *_) in enumerate(publish.HEADLINES)
+    ]
+    chart = publish.chart([*rows, publish.Headline("a very long title " * 9, "peer", 1.0)])
     page = f"<style>text {{ font: bold 16px monospace }}</style>{chart}"
     boxes = "[...document.querySelectorAll('text')].map(t => t.getBBox()).map(b => [b.x, b.x + b.width])"
     with open_browser(tmp_path) as browser:
