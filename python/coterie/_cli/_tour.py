@@ -335,7 +335,7 @@ def run(*, plain: bool = False) -> None:
                 print(f"{bold}{titles}{usual}", *lines, sep="\n")
     finally:
         logger.setLevel(level)
-    print("\ndocs/recipes.md has complete programs to start from. To list all parts, type:")
+    print("\ndocs/examples.md has complete programs to start from. To list all parts, type:")
     # Print this interpreter's path, because other Python installations may not have Coterie.
     here = sys.executable
     with contextlib.suppress(ValueError):  # it is on another drive

@@ -102,7 +102,7 @@ def test_the_tour_is_ascii_in_a_code_page(monkeypatch, encoding):
     monkeypatch.setenv("PYTHONIOENCODING", encoding)
     monkeypatch.setattr(_tour, "CHAPTERS", [_tour.consensus])
     assert main(["demo"]) == 0
-    chapter = output.buffer.getvalue().partition(b"docs/recipes.md")[0]
+    chapter = output.buffer.getvalue().partition(b"docs/examples.md")[0]
     assert b"......" in chapter
     assert chapter.isascii()
 
