@@ -84,7 +84,7 @@ def declare_proxy(command: Parser) -> None:
         nargs="+",
         metavar="HOST:PORT,…",
         help="the backends (required), also https://HOST:PORT and unix:/PATH; may be repeated. "
-        "weight=N after an address gives it N shares of the requests, and backup keeps it until the others fail. "
+        "weight=N after an address gives it more requests, and backup keeps it until the others fail. "
         "Or coterie://HOST:PORT/NAME, which follows client.service(NAME) of a cluster",
     )
     command.add_argument(
