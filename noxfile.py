@@ -200,6 +200,7 @@ def fix(shell: Shell) -> None:
     shell.run("ruff format --quiet .")
     shell.run("python scripts/wheel_texts.py --write")
     stubs(shell)
+    shell.run("python scripts/links.py --write")
 
 
 @check(LINTERS)
@@ -270,11 +271,11 @@ def quick_lint(shell: Shell) -> None:
 
 @check(LINTERS, "check", "ci", parallel=True)
 def lint(shell: Shell) -> None:
-    """rustfmt, ruff, clippy, rustdoc, licenses, platform code, and whether generated files are up to date."""
+    """rustfmt, ruff, clippy, rustdoc, licenses, platform code, links, and whether generated files are up to date."""
     shell.run("cargo fmt --all --check")
     shell.run("ruff check --quiet .")
     shell.run("ruff format --quiet --check .")
-    for script in ("unasync", "platform_code", "wheel_texts", "promises"):
+    for script in ("unasync", "platform_code", "wheel_texts", "promises", "links"):
         shell.run(f"python scripts/{script}.py")
     shell.run("cargo clippy --quiet --locked --workspace --all-targets -- -D warnings")
     shell.run("cargo doc --quiet --locked --no-deps", env={"RUSTDOCFLAGS": "-Dwarnings"})

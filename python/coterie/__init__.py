@@ -3,8 +3,8 @@
 Each name below has its own help, such as ``help(coterie.Pool)`` or ``help(coterie.array)``.
 
 Coordinate
-    - `Member`, `Cluster`, `embed`: run the members of a cluster with a replicated store.
-    - `connect`: a client for keys, watches, locks, elections and queues; `coterie.client` has its types.
+    - `Cluster`: runs the members of a cluster with a replicated store on this machine.
+    - `connect`, `coterie.client`: a client for keys, watches, locks, elections and queues, and its types.
     - `Fence`: checks fencing tokens in the resource that a lock guards.
     - `transaction`, `DatabaseTransaction`: change several databases atomically.
     - `recover`, `RecoveredPart`: finish the transactions of dead processes.
@@ -24,16 +24,21 @@ Route
     - `ConsistentHash`, `coterie.ring`: assign keys to nodes.
     - `coterie.balance`: load balancers, which choose a backend for each request.
 
-Test and learn
+Test
+    - `coterie.testing`: tests of applications and protocols under simulated faults, for pytest.
     - `coterie.sim`: deterministic simulations of protocols under failures.
-    - `coterie.testing`: simulations as pytest tests, which shrink and explain their failures.
     - `coterie.check`: consistency checkers, such as for linearizability.
-    - `coterie.raft`, `coterie.protocol`: Raft as a state machine without I/O, and its interface.
+
+Learn
     - `coterie.textbook`: small classes for teaching and first experiments, on real protocols.
+    - `coterie.raft`, `coterie.protocol`: Raft as a state machine without I/O, and its interface.
+
+Operate
+    - `Member`, `embed`: run a member of a cluster inside your own process.
+    - `coterie.metrics`: metrics of members, pools and balancers, for Prometheus.
 
 For all parts
     - `coterie.aio`: the asyncio versions.
-    - `coterie.metrics`: metrics of members, pools and balancers, for Prometheus.
     - `coterie.exceptions`: `CoterieError` and its subclasses `AmbiguousClusterError`, `AuthError`, `CompactedError`,
       `ConfigError`, `EmptyRingError`, `InternalError`, `InvariantViolated`, `LockLostError`,
       `LockTimeoutError`, `NoBackendError`, `NotLeaderError`, `OverloadedError`, `QuotaError`,
@@ -41,6 +46,8 @@ For all parts
       `UnavailableError`, `UnknownNodeError`, `UnknownOutcomeError` and `WorkerDiedError`.
 """
 
+# `scripts/api_pages.py` arranges the API reference by the map above.
+#
 # At its top, a module may import only from the rows below its own, and no module may import this file.
 # `tests/python/test_imports.py` checks the imports at module level against both tables.
 #

@@ -33,7 +33,7 @@ FENCE = re.compile(r"^```.*?^```$", flags=re.MULTILINE | re.DOTALL)
 MENTION_OF_REFERENCE = re.compile(
     r"\b(the|its|their|whose|API) (reference|docstring)\b|`help\(\w", re.IGNORECASE
 )
-LINK_TO_REFERENCE = re.compile(r"\]\((#coterie\b|api/)")
+LINK_TO_REFERENCE = re.compile(r"\]\([^)]*#coterie\.")
 OPTIONS = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE
 # The names that the page of a package imports for all of its examples.
 IMPORTED = {"coterie.array": {"da": coterie.array}}
@@ -169,7 +169,7 @@ def test_the_guard_sees_mentions_without_a_link() -> None:
         "`help(coterie.Pool)` has more.",
         "The reference of [it](pool.md) has more.",
     ]
-    linked = "[The reference](#coterie.Pool) has more."
+    linked = "[The reference](../python/coterie/_pool/pool.py#coterie.Pool) has more."
     assert find_unlinked_mentions(" ".join([linked, *unlinked])) == unlinked
 
 
