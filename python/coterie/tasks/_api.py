@@ -453,7 +453,10 @@ class Job(Generic[R]):
         self._store = store
 
     def status(self) -> JobStatus:
-        """Return "waiting", "running", "done", "failed" or "canceled"; "unknown" after `result_ttl`."""
+        """Return "waiting", "running", "done", "failed" or "canceled".
+
+        It is "unknown" after `result_ttl`, or if the store had no room to record the job's end.
+        """
         return self._store.read(self.id).status
 
     def result(self, timeout: float | timedelta | None = None) -> R:
