@@ -14,6 +14,7 @@ if sys.platform == "win32":
     import msvcrt
     import time
     from ctypes.wintypes import DWORD
+    from typing import TypeVar
 
     from coterie._base.system import win32
 
@@ -24,8 +25,10 @@ if sys.platform == "win32":
     _LOCKED_BYTE = 1 << 62
     # The most that one call reads or writes.
     _TRANSFER_MAX = 1 << 30
-    # Seconds for which `replace` waits for a reader, such as a virus scanner, to close the file.
-    _REPLACE_TIMEOUT = 2.0
+    # Seconds to wait for another program, such as a virus scanner, to close a file.
+    _SHARING_TIMEOUT = 2.0
+
+    _T = TypeVar("_T")
 
     def open_file(path: str | os.PathLike[str], flags: int, mode: int = 0o666) -> int:
         """Like `os.open`, without any translation of line endings."""
@@ -98,13 +101,19 @@ if sys.platform == "win32":
 
     def replace(source: Path, target: Path) -> None:
         """Like `os.replace`. Windows refuses while either file is open, so this waits a moment for its readers."""
-        deadline = time.monotonic() + _REPLACE_TIMEOUT
-        while time.monotonic() < deadline and not target.is_dir():
+        _retry_while_in_use(target, source.replace)
+
+    def read_bytes(path: Path) -> bytes:
+        """Read a file that others may replace. Windows refuses during the rename, so this waits a moment."""
+        return _retry_while_in_use(path, Path.read_bytes)
+
+    def _retry_while_in_use(path: Path, action: Callable[[Path], _T]) -> _T:
+        deadline = time.monotonic() + _SHARING_TIMEOUT
+        while time.monotonic() < deadline and not path.is_dir():
             with contextlib.suppress(PermissionError):
-                source.replace(target)
-                return
+                return action(path)
             time.sleep(0.01)
-        source.replace(target)
+        return action(path)
 
     def try_lock(descriptor: int, *, shared: bool = False) -> bool:
         """Lock a file that this descriptor has not locked yet. Return False if another descriptor has locked it."""
@@ -186,6 +195,10 @@ else:
     def replace(source: Path, target: Path) -> None:
         """Like `os.replace`."""
         source.replace(target)
+
+    def read_bytes(path: Path) -> bytes:
+        """Read a file that others may replace."""
+        return path.read_bytes()
 
     def try_lock(descriptor: int, *, shared: bool = False) -> bool:
         """Lock a file that this descriptor has not locked yet. Return False if another descriptor has locked it."""

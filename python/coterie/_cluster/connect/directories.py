@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from coterie._base.durable import write_durably
+from coterie._base.system import files
 from coterie.exceptions import ConfigError
 
 _SCHEME = "local:"
@@ -73,7 +74,7 @@ class LocalDirectory(NamedTuple):
     def ports(self) -> list[int]:
         """Return the member's port, followed by the spare ones. The list is empty if none were chosen yet."""
         try:
-            record = json.loads(self.ports_file.read_bytes())
+            record = json.loads(files.read_bytes(self.ports_file))
             # A copy of a directory needs ports of its own. Otherwise its clients could reach the original's member.
             return [*map(int, record["ports"])] if record["inode"] == self.path.stat().st_ino else []
         except (FileNotFoundError, NotADirectoryError):
@@ -95,14 +96,14 @@ class LocalDirectory(NamedTuple):
 
     def _ports_record(self) -> dict[str, object]:
         try:
-            return dict(json.loads(self.ports_file.read_bytes()))
+            return dict(json.loads(files.read_bytes(self.ports_file)))
         except (FileNotFoundError, TypeError, ValueError):  # `ports` reports damage
             return {}
 
     def cluster_addresses(self) -> list[str]:
         """Return the addresses of all members if others have ever joined the directory's member; otherwise none."""
         try:
-            members = json.loads((self.path / "member.json").read_bytes())["members"]
+            members = json.loads(files.read_bytes(self.path / "member.json"))["members"]
         except (FileNotFoundError, NotADirectoryError, ValueError):
             return []
         return [*dict.fromkeys(each["address"] for each in members)] if len(members) > 1 else []

@@ -27,7 +27,7 @@ class Identity(NamedTuple):
 def identity_in(data_dir: Path) -> Identity | None:
     """Return the identity in a directory; None if its member has never run in a cluster."""
     try:
-        stored = json.loads((data_dir / "member.json").read_bytes())
+        stored = json.loads(files.read_bytes(data_dir / "member.json"))
         addresses = {int(each["id"], 16): each["address"] for each in stored["members"]}
         identity = Identity(stored["name"], int(stored["member_id"], 16), addresses)
     except (OSError, ValueError, KeyError, TypeError):

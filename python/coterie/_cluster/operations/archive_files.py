@@ -314,7 +314,7 @@ class Location:
         # Do not call `exists` first, because it returns False for some object stores when they are unreachable.
         with contextlib.suppress(FileNotFoundError):
             if self._files is None:
-                return Path(self._path, name).read_bytes()
+                return local_files.read_bytes(Path(self._path, name))
             return bytes(self._files.cat_file(f"{self._path}/{name}"))
         return None
 

@@ -107,6 +107,20 @@ def take_port(port: int) -> socket.socket:
     return servers[0]
 
 
+@pytest.mark.parametrize("name", ["member.json", "local.ports"])
+def test_a_client_connects_while_a_file_is_being_replaced(url: str, directory: Path, name: str) -> None:
+    winapi = pytest.importorskip("_winapi", reason="only Windows refuses to open a file while it is renamed")
+    with connect(url) as first:
+        first.kv.put("color", "blue")
+        delete_access, share_all = 0x1_0000, 7  # as a rename opens the file
+        handle = winapi.CreateFile(
+            str(directory / name), delete_access, share_all, 0, winapi.OPEN_EXISTING, 0, 0
+        )
+        threading.Timer(0.3, winapi.CloseHandle, [handle]).start()
+        with connect(url) as second:
+            assert second.kv.get("color") == b"blue"
+
+
 def test_the_clients_of_a_process_share_a_store_that_outlasts_them(url: str) -> None:
     async def read() -> bytes | None:
         async with coterie.aio.connect(url, timeout=TIMEOUT) as client:
