@@ -38,7 +38,8 @@ def test_a_program_that_ends_with_its_client_is_quiet(ending, tmp_path) -> None:
 def test_a_program_that_ends_with_its_client_is_quiet_under_gevent(tmp_path) -> None:
     pytest.importorskip("gevent")
     program = "from gevent import monkey; monkey.patch_all()\n" + read_program(__file__, "drop_client.py")
-    done = run_python("-c", program, "ends", cwd=tmp_path)
+    # Free-threaded Python warns that gevent needs the GIL.
+    done = run_python("-W", "ignore:The global interpreter lock", "-c", program, "ends", cwd=tmp_path)
     assert (done.returncode, done.stderr) == (0, "")
 
 

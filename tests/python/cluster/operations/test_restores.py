@@ -13,6 +13,7 @@ import random
 import re
 import subprocess
 import sys
+import sysconfig
 import time
 import zlib
 from collections.abc import Iterator
@@ -514,7 +515,8 @@ def test_verifying_and_restoring_take_at_most_twice_the_memory_of_the_member(
     words = [sys.executable, bench, f"--keys={keys}", f"--value-bytes={value_bytes}"]
     output = subprocess.check_output(words, text=True)
     verifying, restoring = map(float, re.findall(r"(\S+) times the member", output))
-    assert max(verifying, restoring) <= 2, output
+    limit = 3 if sysconfig.get_config_var("Py_GIL_DISABLED") else 2  # as docs/backups.md says
+    assert max(verifying, restoring) <= limit, output
 
 
 @pytest.mark.unix("tools")
