@@ -27,7 +27,7 @@ import coterie.bag
 from coterie._distributed.graph import calls
 from coterie.bag._distributed import ClusterRun
 from coterie.bag._lazy import expressions_of
-from coterie.bag._sharing import shared
+from coterie.bag._sharing import plan_without_running
 
 # Each program takes `dask.bag` or `coterie.bag`, and a number of partitions.
 PROGRAMS: dict[str, Callable[[Any, int], Any]] = {
@@ -39,7 +39,7 @@ PROGRAMS: dict[str, Callable[[Any, int], Any]] = {
 def plan(lazy: Any) -> object:
     if isinstance(lazy, (dask.bag.Bag, dask.bag.Item)):
         return cloudpickle.dumps(dict(dask.optimize(lazy)[0].dask))  # type: ignore[attr-defined,no-untyped-call]
-    return list(calls(ClusterRun.fixed_graph(shared(expressions_of(lazy))) or ()))
+    return list(calls(ClusterRun.fixed_graph(plan_without_running(expressions_of(lazy))) or ()))
 
 
 def measure(program: Callable[[Any, int], Any], module: Any, partitions: int) -> dict[str, float]:

@@ -1,6 +1,8 @@
 """`make bench` writes the tables of the docs and of the README."""
 
+import ast
 import json
+import pkgutil
 import re
 import shutil
 from pathlib import Path
@@ -12,6 +14,19 @@ import pytest
 from support.browser import open_browser
 
 ROOT = Path(__file__).parents[2]
+
+
+def test_each_name_that_a_benchmark_imports_from_the_package_exists() -> None:
+    names = {
+        f"{node.module}.{alias.name}"
+        for file in (ROOT / "benches").glob("*.py")
+        for node in ast.walk(ast.parse(file.read_bytes()))
+        if isinstance(node, ast.ImportFrom) and node.module.partition(".")[0] == "coterie"
+        for alias in node.names
+    }
+    assert names
+    for name in names:
+        pkgutil.resolve_name(name)
 
 
 def test_a_table_shows_losses_in_bold_and_the_range_of_rounds_that_differ() -> None:
