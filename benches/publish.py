@@ -228,12 +228,9 @@ def chart(rows: Sequence[Headline]) -> str:
     ]
     for number, row in enumerate(rows):
         top = 58 + 40 * number
-        end = origin + scale * math.log(row.speedup)
-        if row.is_level:
-            color, result = "#9ca3af", "level"
-        else:
-            color = "#2563eb" if row.speedup >= 1 else "#dc2626"
-            result = f"{rounded(row.speedup, 2)}×"
+        end = origin if row.is_level else origin + scale * math.log(row.speedup)
+        color = "#2563eb" if row.speedup >= 1 else "#dc2626"
+        result = "level" if row.is_level else f"{rounded(row.speedup, 2)}×"
         parts += [
             label(f"{row.title} ({row.peer})".replace("`", ""), 16, top - 6),
             f'<rect x="{min(origin, end):.1f}" y="{top}" width="{abs(end - origin):.1f}" height="12" fill="{color}"/>',

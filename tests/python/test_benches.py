@@ -104,6 +104,8 @@ def test_the_readme_and_the_chart_label_geometric_means_and_level_results(tmp_pa
     labels = list(ET.parse(tmp_path / "docs/pictures/speed.svg").getroot().itertext())
     assert "14 programs on a pool, geometric mean (multiprocessing)" in labels
     assert labels.count("level") == len(publish.HEADLINES) - 1
+    bars = ET.parse(tmp_path / "docs/pictures/speed.svg").findall("{*}rect[@height='12']")
+    assert sum(float(bar.get("width")) > 0 for bar in bars) == 1
 
 
 def test_a_run_replaces_each_table_and_the_chart_and_no_other_text(tmp_path: Path) -> None:
