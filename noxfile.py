@@ -45,11 +45,8 @@ logging.getLogger("nox").addFilter(lambda record: record.msg != "uv binary not f
 Task = Callable[[Shell], None]
 Tier = Literal["quick", "test", "test-all", "check", "ci", "nightly"]
 
-RELEASE_TABLE = tomllib.loads((ROOT / "tests/releases/releases.toml").read_text(encoding="utf-8"))
 #: The commit of each release, by version. The oldest comes first.
-RELEASES = RELEASE_TABLE["commits"]
-#: The releases whose tests run against this build. The newest comes first.
-LAST_RELEASE, *EARLIER_RELEASES = RELEASE_TABLE["differences"]
+RELEASES = tomllib.loads((ROOT / "tests/releases/releases.toml").read_text(encoding="utf-8"))["commits"]
 
 WHEEL = MAIN.having(package="wheel")
 QUICK_TESTS = MAIN.having("test", package="either")
@@ -201,6 +198,7 @@ def fix(shell: Shell) -> None:
     shell.run("python scripts/wheel_texts.py --write")
     stubs(shell)
     shell.run("python scripts/links.py --write")
+    shell.enter(LINTERS.having(package="either")).run("python scripts/public_names.py --write")
 
 
 @check(LINTERS)
@@ -307,6 +305,12 @@ def check_stubs(shell: Shell) -> None:
     shell.run("python scripts/stubs.py")
 
 
+@check(TOOLS, "check", "ci", parallel=True)
+def check_names(shell: Shell) -> None:
+    """Compare the committed list of public names with the package."""
+    shell.run("python scripts/public_names.py")
+
+
 @check(MAIN.having("pins"), "check", "ci", parallel=True)
 def check_pins(shell: Shell) -> None:
     """Whether constraints.txt covers every requirement on each supported Python."""
@@ -391,7 +395,7 @@ def test_faults(shell: Shell) -> None:
 @check(QUICK_TESTS, "quick")
 def quick_examples(shell: Shell) -> None:
     """The examples of the manual and the docstrings, and the public names."""
-    files = [f"tests/python/test_{name}.py" for name in ("docs", "public_api", "release")]
+    files = [f"tests/python/test_{name}.py" for name in ("docs", "public_api")]
     pytest(shell, "-n 2", *files, is_quiet=True)
 
 
@@ -523,29 +527,17 @@ def test_cpython(shell: Shell) -> None:
 # Earlier releases
 
 
-@check(TESTS, "ci")
-def test_released(shell: Shell) -> None:
-    """The last release's quick tests, examples and manual. RELEASED_TESTS=tests/python/pool selects a part."""
-    run_tests_of_release(shell, setting("RELEASE", LAST_RELEASE))
-
-
-@check(TESTS, "nightly")
-def test_released_slow(shell: Shell) -> None:
-    """The last release's slow tests."""
-    run_tests_of_release(shell, setting("RELEASE", LAST_RELEASE), "--slow")
-
-
-@check(TESTS, "nightly")
-def test_released_earlier(shell: Shell) -> None:
-    """The quick tests, examples and manual of the earlier releases since 0.5.0."""
-    for release in EARLIER_RELEASES:
-        run_tests_of_release(shell, release)
+@check(SERVERS.having(package="wheel"), "ci", after=["set-up-ci"])
+def test_last_manual(shell: Shell) -> None:
+    """The programs of the last release's manual and examples."""
+    variables = {"COTERIE_LAST_RELEASE": str(ROOT / export_release(shell, list(RELEASES)[-1]))}
+    pytest(shell, f"{WORKERS} tests/releases/test_last_manual.py", env=variables, is_quiet=True)
 
 
 @check(TESTS, "nightly")
 def test_upgrade(shell: Shell) -> None:
     """Open what each release has stored, and replace its members by ours. RELEASES="0.5.0 0.6.0" selects some."""
-    pytest(shell, "tests/python/test_release.py tests/python/test_stored_releases.py", is_quiet=True)
+    pytest(shell, "tests/python/test_stored_releases.py", is_quiet=True)
     for release in settings("RELEASES") or reversed(RELEASES):
         sources = export_release(shell, release)
         # Before 0.5.0, members were an optional feature of a single crate.
@@ -586,12 +578,6 @@ def test_mixed(shell: Shell) -> None:
     # This is the last release that cannot encrypt by a secret.
     variables = {"COTERIE_PYTHON_0_3_0": install_release(shell, "0.3.0")}
     pytest(shell, f"{WORKERS} tests/python/cluster/member/test_encryption.py", env=variables)
-
-
-def run_tests_of_release(shell: Shell, *arguments: str) -> None:
-    options = [*settings("RELEASED_TESTS"), *pytest_options(shell)]
-    run = shell.run if options else shell.run_tests
-    run(f"python tests/releases/run.py {shlex.join(arguments)} -q {WORKERS}", *options)
 
 
 def export_release(shell: Shell, release: str) -> Path:

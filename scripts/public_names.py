@@ -1,6 +1,4 @@
-"""Print the public names of the installed package, for the test that released names still exist.
-
-Run it with each release: python scripts/public_names.py > tests/data/public-names-VERSION.txt
+"""Compare the public names of the installed package with tests/data/public-names.txt; --write updates that file.
 
 Each line is `module:name` or `module:Class.attribute`. The names of a function's parameters follow in parentheses, with
 `*` before those that need a keyword. `(...)` stands for a compiled method without a signature.
@@ -8,14 +6,18 @@ Each line is `module:name` or `module:Class.attribute`. The names of a function'
 
 from __future__ import annotations
 
+import argparse
+import difflib
 import importlib
 import inspect
 import pkgutil
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import coterie
 
+LIST = Path("tests/data/public-names.txt")
 UNKNOWN = "(...)"
 
 
@@ -70,8 +72,8 @@ def lines(name: str, thing: Any) -> Iterator[str]:
         yield name
 
 
-def main() -> None:
-    """Print the names of all public modules."""
+def all_lines() -> list[str]:
+    """Return the lines of all public modules."""
     paths = [module.name for module in pkgutil.walk_packages(coterie.__path__, "coterie.")]
     listing = list[str]()
     for path in ["coterie", *paths]:
@@ -80,8 +82,19 @@ def main() -> None:
         module = importlib.import_module(path)
         for name in getattr(module, "__all__", [name for name in dir(module) if not name.startswith("_")]):
             listing += lines(f"{path}:{name}", getattr(module, name))
-    print(*sorted(listing), sep="\n")
+    return sorted(listing)
+
+
+def main() -> str | None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--write", action="store_true")
+    if parser.parse_args().write:
+        LIST.write_text("".join(f"{line}\n" for line in all_lines()), encoding="utf-8")
+        return None
+    committed = LIST.read_text(encoding="utf-8").splitlines()
+    changes = "\n".join(difflib.unified_diff(committed, all_lines(), n=0, lineterm=""))
+    return f"{changes}\n{LIST} is out of date; `make fix` writes it" if changes else None
 
 
 if __name__ == "__main__":
-    main()
+    raise SystemExit(main())

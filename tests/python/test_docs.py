@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 
 import coterie.array
+from support.manual import BLOCK, blocks, is_shown, run_block
 from support.programs import START_LINES, run_python
 
 ROOT = Path(__file__).parents[2]
 MANUAL = sorted((ROOT / "docs").glob("*.md"))
-PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *MANUAL]
 # Modules that need packages which these tests do not install.
 OPTIONAL = (
     "coterie._distributed.dask",
@@ -28,7 +28,6 @@ OPTIONAL = (
     "coterie.tasks._django_tests",
     "coterie.tasks._django_holds",
 )
-BLOCK = re.compile(r"^```python\n(.*?)^```$(?:\n\n```text\n(.*?)^```$)?", flags=re.MULTILINE | re.DOTALL)
 FENCE = re.compile(r"^```.*?^```$", flags=re.MULTILINE | re.DOTALL)
 MENTION_OF_REFERENCE = re.compile(
     r"\b(the|its|their|whose|API) (reference|docstring)\b|`help\(\w", re.IGNORECASE
@@ -69,19 +68,6 @@ def doctests() -> list[doctest.DocTest]:
     return [test for test in tests if test.examples]
 
 
-def blocks() -> list[tuple[str, str, str]]:
-    """Each Python block, with the output that a text block right below it shows. Without one, it must print nothing."""
-    examples = []
-    for page in PAGES:
-        text = page.read_text(encoding="utf-8")
-        for match in BLOCK.finditer(text):
-            lines_above = text.count("\n", 0, match.start())
-            location = f"{page.relative_to(ROOT).as_posix()}:{lines_above + 1}"
-            # The blank lines make a traceback name the right line of the page.
-            examples.append((location, "\n" * lines_above + match[1], match[2] or ""))
-    return examples
-
-
 def mark_block(location: str, code: str, output: str, start: str) -> object:
     """The README's programs are quick tests. CI spawns workers only for blocks with a guard; the nightly run, for all."""
     if location.startswith("README.md"):
@@ -91,11 +77,6 @@ def mark_block(location: str, code: str, output: str, start: str) -> object:
     else:
         marks = [pytest.mark.slow, pytest.mark.ci]
     return pytest.param(code, output, start, id=f"{location}-{start}", marks=marks)
-
-
-def is_shown(printed: str, shown: str) -> bool:
-    """Whether a page shows what a program has printed. On the page, `…` stands for any text within one line."""
-    return re.fullmatch(".*".join(map(re.escape, shown.split("…"))), printed) is not None
 
 
 def find_unlinked_mentions(page: str) -> list[str]:
@@ -124,20 +105,10 @@ def test_docstring(example: doctest.DocTest) -> None:
 
 
 @pytest.mark.parametrize(
-    ("code", "output", "start"), [mark_block(*block, start) for block in blocks() for start in START_LINES]
+    ("code", "output", "start"), [mark_block(*block, start) for block in blocks(ROOT) for start in START_LINES]
 )
 def test_a_block_runs_from_a_file(code, output, start, tmp_path) -> None:
-    (tmp_path / "example.py").write_text(START_LINES[start] + code, encoding="utf-8")
-    warnings = ["-Werror:::__main__", "-Werror::ResourceWarning"]
-    # Some output has arrows and lines, which the default encoding of a pipe on Windows lacks.
-    done = run_python(
-        *warnings, "example.py", cwd=tmp_path, env={"PYTHONIOENCODING": "utf-8"}, encoding="utf-8"
-    )
-    assert done.returncode == 0, done.stderr
-    # An exception in a thread, a worker or a finalizer does not change the exit code.
-    assert not re.search(r"Traceback|Exception ignored", done.stderr), done.stderr
-    if not is_shown(done.stdout, output):
-        assert done.stdout == output, "a text block right below the example must show all that it prints"
+    run_block(START_LINES[start] + code, output, tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -193,5 +164,5 @@ def test_the_tests_of_protocols_run_under_pytest(tmp_path) -> None:
 @pytest.mark.slow
 def test_the_guard_sees_examples_and_blocks() -> None:
     assert any(test.name.endswith(".Balancer.remove") for test in doctests())
-    assert sum(location.startswith("README.md") for location, *_ in blocks()) >= 1
-    assert sum(location.startswith("docs/") for location, *_ in blocks()) >= 40
+    assert sum(location.startswith("README.md") for location, *_ in blocks(ROOT)) >= 1
+    assert sum(location.startswith("docs/") for location, *_ in blocks(ROOT)) >= 40

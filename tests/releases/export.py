@@ -1,6 +1,6 @@
 """Write the files of a release, or of any commit, into a directory.
 
-python tests/releases/export.py 0.8.0 DIRECTORY
+python tests/releases/export.py 0.9.0 DIRECTORY
 """
 
 from __future__ import annotations

@@ -1,0 +1,51 @@
+"""The programs of the last release's manual and examples run, unless the changelog has an upgrade step for them.
+
+`make test-last-manual` runs it. `COTERIE_LAST_RELEASE` names a directory with the files of that release.
+"""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from support.manual import blocks, run_block
+from support.programs import run_python
+
+RELEASE = Path(os.environ["COTERIE_LAST_RELEASE"])
+
+#: The programs that must be changed, each with some words of its upgrade step in the changelog.
+UPGRADED = {}
+
+#: The programs that pytest runs, each with its arguments. The last two tests start the tutorial's files and the scripts.
+PROJECTS = {
+    "examples/application_faults": ["-k", "not wrong", "--coterie-seeds=3"],
+    "examples/simulated_protocols": ["--coterie-seeds=3"],
+    "examples/django_jobs": [],
+    "examples/fastapi_jobs": [],
+    "tests/python/test_tutorial.py": ["--noconftest"],
+    "tests/python/test_examples.py": ["--noconftest", "-k", "default"],
+}
+
+
+def case(name, *values):
+    marks = [pytest.mark.xfail(reason=UPGRADED[name], strict=True)] if name in UPGRADED else []
+    return pytest.param(*values, id=name, marks=marks)
+
+
+@pytest.mark.parametrize(("code", "output"), [case(*block) for block in blocks(RELEASE)])
+def test_a_program_of_the_manual_runs(code, output, tmp_path):
+    run_block(code, output, tmp_path)
+
+
+@pytest.mark.parametrize("name", [case(name, name) for name in PROJECTS])
+def test_an_example_passes(name):
+    path = RELEASE / name
+    directory = path if path.is_dir() else RELEASE
+    done = run_python("-m", "pytest", "-q", path, *PROJECTS[name], cwd=directory)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_the_changelog_has_each_upgrade_step():
+    changelog = (Path(__file__).parents[2] / "CHANGELOG.md").read_text(encoding="utf-8")
+    newest = " ".join(changelog.split("\n## ")[1].split())
+    assert not [words for words in UPGRADED.values() if words not in newest]
