@@ -112,6 +112,15 @@ RELEASES = [
         format_6=(3, 761, 763, 2169),
         local=(3, 643, 645, 2049),
     ),
+    Release(
+        "0.9.0",
+        (5, 693, 695, 2094),
+        (3, 575, 577, 1977),
+        "line 2202 has the hash 5bbb895f211987b8a1cc3be84bdd0c242c06c8d64012d1e3cbd9e92a725c5553",
+        pickled_values=160,
+        format_6=(3, 668, 670, 2067),
+        local=(3, 577, 579, 1979),
+    ),
 ]
 
 
