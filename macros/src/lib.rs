@@ -49,7 +49,7 @@ pub fn describe(input: TokenStream) -> TokenStream {
 ///
 /// On a field, `#[python(name = "…")]` names a field that is unnamed in Rust, and `#[python(default = "…")]`
 /// sets the Python default. On a type, `#[python(name = "…")]` sets the Python name, if it differs from the
-/// Rust name. `#[python(formerly = "…")]` keeps a class's old name as an alias. On a variant with one field,
+/// Rust name. `#[python(formerly = "…")]` keeps a class's old name for stored pickles. On a variant with one field,
 /// `#[python(itself)]` says that the field's type already has its own class, and that this class belongs to
 /// the enum's family.
 #[proc_macro_derive(Dataclass, attributes(python, error))]

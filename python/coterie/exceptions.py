@@ -321,8 +321,8 @@ class UnavailableError(CoterieError, ConnectionError):
     """
 
 
-class _MembersFullError(OverloadedError, UnavailableError):
-    """No member has room for a new client. Code for release 0.3 and earlier catches this as `UnavailableError`."""
+# Stored pickles name it.
+_MembersFullError = OverloadedError
 
 
 class _LockUnansweredError(UnavailableError):

@@ -3,7 +3,6 @@
 use std::fmt::Display;
 use std::path::Path;
 
-use coterie_core::replica::asks::CLIENTS_LIMIT;
 use coterie_core::store::StoreRefusal;
 use coterie_net::client::ClientFailure;
 use pyo3::prelude::*;
@@ -24,7 +23,7 @@ macro_rules! import_exceptions {
     };
 }
 import_exceptions!(
-    _LockUnansweredError _MembersFullError
+    _LockUnansweredError
     AmbiguousClusterError AuthError CompactedError ConfigError EmptyRingError InternalError InvariantViolated
     LockLostError NoBackendError NotLeaderError OverloadedError QuotaError RequestError StorageError
     StoppedError UnavailableError UnknownNodeError UnknownOutcomeError
@@ -91,9 +90,6 @@ pub(super) fn failure(py: Python<'_>, failure: &ClientFailure) -> PyErr {
             fields.set_item("term", term)?;
             fields.set_item("leader", leader.map(|leader| leader.0))
         }),
-        ClientFailure::Overloaded { limit } if limit == CLIENTS_LIMIT => {
-            with_fields::<_MembersFullError>(py, &message, |fields| fields.set_item("limit", limit))
-        }
         ClientFailure::Overloaded { limit } => {
             with_fields::<OverloadedError>(py, &message, |fields| fields.set_item("limit", limit))
         }

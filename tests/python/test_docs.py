@@ -105,7 +105,8 @@ def test_docstring(example: doctest.DocTest) -> None:
 
 
 @pytest.mark.parametrize(
-    ("code", "output", "start"), [mark_block(*block, start) for block in blocks(ROOT) for start in START_LINES]
+    ("code", "output", "start"),
+    [mark_block(*block, start) for block in blocks(ROOT) for start in START_LINES],
 )
 def test_a_block_runs_from_a_file(code, output, start, tmp_path) -> None:
     run_block(START_LINES[start] + code, output, tmp_path)

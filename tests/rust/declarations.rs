@@ -103,9 +103,7 @@ struct Writer {
 impl Writer {
     fn new(module: Module) -> Self {
         let family = &module[0];
-        let classes = || module.iter().flat_map(|family| family.classes);
-        let former = classes().map(|class| class.formerly).filter(|name| !name.is_empty());
-        let defined = family.classes.iter().map(|class| class.name).chain(former);
+        let defined = family.classes.iter().map(|class| class.name);
         let defined = defined.chain(module.iter().map(|family| family.name)).collect();
         Self { module, defined, imported: BTreeSet::new() }
     }
@@ -143,7 +141,7 @@ impl Writer {
             .filter(|class| !class.formerly.is_empty())
             .collect();
         if !former.is_empty() {
-            text += "\n\n# Names of earlier releases.\n";
+            text += "\n\n# Stored pickles name these.\n";
         }
         for class in former {
             let _ = writeln!(text, "{} = {}", class.formerly, class.name);

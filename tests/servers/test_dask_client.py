@@ -353,9 +353,8 @@ def test_a_client_that_is_reconnecting_is_unavailable() -> None:
     with DaskServer(0) as server, distributed.Client(server.address.replace("dask://", "tcp://")) as client:
         server.stop()
         eventually(lambda: client.status == "connecting")
-        with pytest.raises(coterie.UnavailableError, match="reconnect") as raised:
+        with pytest.raises(coterie.UnavailableError, match="reconnect"):
             bag.range(2, npartitions=1).compute(engine=client)
-        assert isinstance(raised.value, coterie.ConfigError)  # as in 0.4.0
         server.start(0)
         eventually(lambda: client.status == "running")
 

@@ -1,4 +1,4 @@
-"""Keeps the paths in pickles the same when files move, so that releases can read each other's pickles."""
+"""Keeps stored pickles loadable when files move."""
 
 from __future__ import annotations
 
@@ -8,8 +8,9 @@ from importlib.machinery import ModuleSpec
 from operator import attrgetter
 from types import ModuleType
 
-# The private names that have moved since a release pickled them, and the module that defines them now. They still pickle
-# under the path on the left, which never changes. That module calls `keep_pickled_paths` at its end.
+# The private names in pickles of handles and rings that have moved, and the module that defines them now. They still
+# pickle under the path on the left, which the previous release reads during an upgrade. That module calls
+# `keep_pickled_paths` at its end.
 # All modules in this file are relative to `coterie`.
 PICKLED_PATHS = {
     "_cluster.connect.jobs:JobStore TaskSpec _Space": "tasks._store",
@@ -18,15 +19,6 @@ PICKLED_PATHS = {
     "_cluster.recipes.results:Method": "_cluster.recipes.caches.results",
     "_cluster.recipes.synchronous.mirrors:Source": "_cluster.recipes.following.synchronous.followers",
     "_cluster.recipes.synchronous.objects:_unpickled": "_cluster.recipes.objects.synchronous.objects",
-    "_engine.choice:use_engine": "_distributed.choice",
-    "_engine.dask:_ReconnectingError": "_distributed.dask",
-    "array._core.cluster.plan:UnpicklableError": "array._distributed.plan",
-    "array._core.cluster.programs:Program": "array._distributed.programs",
-    "array._core.running:compute engine_for persist": "array._runtime.running",
-    "array._core.sources:declared exact fitting": "array._core.validation",
-    "array._interop.dask:array_expr_enabled from_dask from_delayed": "array._dask.collection",
-    "array._interop.xarray:_fitted _map_blocks": "array._chunk_manager",
-    "array._io.pickling:_node _nodes": "array._distributed.pickling",
     "ring:_restore": "ring._ring",
 }
 
@@ -93,7 +85,8 @@ _MOVED_MODULES = {
     "array._core.dask_graphs": ("array._dask.graphs",),
     "array._core.foreign": ("array._runtime.foreign", "array._dask.inputs"),
     "array._core.remote_reads": ("array._sources.selected_reads",),
-    "array._core.sources": ("array._sources.readers",),
+    "array._core.sources": ("array._core.validation", "array._sources.readers"),
+    "array._interop.dask": ("array._dask.collection",),
     "array._interop.dask_tasks": ("array._dask.tasks",),
     "array._interop.lazy_writes": ("array._dask.lazy_writes",),
     "array._interop.xarray": ("array._chunk_manager",),

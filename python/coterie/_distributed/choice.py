@@ -10,7 +10,6 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from coterie._base.contexts import contextmanager
-from coterie._base.former import keep_pickled_paths
 from coterie._base.system import at_fork
 from coterie._base.warning import warn_caller
 from coterie._distributed.scope import chosen, default_client, is_client, is_dask_worker, task_options
@@ -157,6 +156,3 @@ def _setting(variable: ContextVar[_T], value: _T) -> Iterator[None]:
         yield
     finally:
         variable.reset(token)
-
-
-keep_pickled_paths(__name__)

@@ -29,7 +29,6 @@ from distributed import Client
 from tblib.pickling_support import pickle_exception
 
 from coterie._base.borrowed import dask as borrowed_dask, distributed as borrowed_distributed
-from coterie._base.former import keep_pickled_paths
 from coterie._base.system import refuse_on_windows
 from coterie._distributed import dask_plugin, differences, modules
 from coterie._distributed.clusters import PERSIST_AGAIN, Cluster, kept, named
@@ -64,8 +63,8 @@ class _Started(NamedTuple):
     total: int
 
 
-class _ReconnectingError(UnavailableError, ConfigError):
-    """Dask's client is reconnecting. Programs that were written for 0.4.0 catch `ConfigError` for this."""
+# Stored pickles name it.
+_ReconnectingError = UnavailableError
 
 
 def connect(engine: Any, processes: int | None) -> Cluster:
@@ -88,7 +87,7 @@ def connect(engine: Any, processes: int | None) -> Cluster:
         return cluster
     is_client = isinstance(engine, Client)
     if is_client and not engine.asynchronous and engine.status == "connecting":
-        raise _ReconnectingError("Dask's client has lost its scheduler: try again when it has reconnected")
+        raise UnavailableError("Dask's client has lost its scheduler: try again when it has reconnected")
     if is_client and (engine.asynchronous or engine.status != "running"):
         raise ConfigError(f"the client must be open, and not asynchronous: {engine!r}")
     address = getattr(engine, "scheduler_address", engine)
@@ -493,6 +492,3 @@ def _enter_once(key: str, *args: object) -> object:
     worker = distributed.get_worker()
     distributed.utils.sync(worker.loop, worker.scheduler.coterie_run_once, key=key)
     return pkgutil.resolve_name(ENTRY)(*args)
-
-
-keep_pickled_paths(__name__)

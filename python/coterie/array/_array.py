@@ -15,8 +15,7 @@ import numpy as np
 from coterie._base.borrowed import dask as borrowed_dask
 from coterie._distributed import layers
 from coterie.array import standard
-from coterie.array._core import adapters, base, chunking, earlier, explaining, interface
-from coterie.array._core.earlier import also_accepts
+from coterie.array._core import adapters, base, chunking, explaining, interface
 from coterie.array._core.masks import has_mask, is_masked
 from coterie.array._core.resolver import boxed
 from coterie.array._core.state import BaseArray
@@ -127,7 +126,6 @@ class Array(BaseArray):
     __hash__: ClassVar[None] = None  # type: ignore[assignment]
     _baseclass = np.ndarray  # The class that numpy.ma expects for the data under a mask.
 
-    @also_accepts(earlier.constructor)
     def __init__(
         self,
         dask: object,
@@ -137,13 +135,9 @@ class Array(BaseArray):
         meta: object = None,
         shape: object = None,
     ) -> None:
-        if isinstance(dask, tuple):  # a call in the form of release 0.2: see `earlier.constructor`
-            node, unresolved = dask
-            built = base.new_array(node, chunks, dtype, unresolved)
-        else:
-            from dask.array import Array as DaskArray
+        from dask.array import Array as DaskArray
 
-            built = from_dask(DaskArray(dask, name, chunks, dtype, meta, shape))
+        built = from_dask(DaskArray(dask, name, chunks, dtype, meta, shape))
         self.chunks = built.chunks
         self.dtype = built.dtype
         self._state = base.State(None, None)
@@ -533,7 +527,6 @@ class Array(BaseArray):
 
     # ── Types ────────────────────────────────────────────────────────────────────────────────────────────────────────
 
-    @also_accepts(earlier.astype)
     def astype(
         self,
         dtype: Any,
@@ -609,7 +602,7 @@ class Array(BaseArray):
     mean = reductions.mean
     var = reductions.var
     std = reductions.std
-    moment = also_accepts(earlier.moment)(reductions.moment)
+    moment = reductions.moment
     min = reductions.min
     max = reductions.max
     any = reductions.any
@@ -671,7 +664,6 @@ class Array(BaseArray):
 
     # ── Chunks ───────────────────────────────────────────────────────────────────────────────────────────────────────
 
-    @also_accepts(earlier.rechunk)
     def rechunk(
         self,
         chunks: Any = "auto",
@@ -710,7 +702,6 @@ class Array(BaseArray):
             return self.rechunk(chunks, balance=balance)
         return base.with_chunks(self, tuple(map(chunking.balanced, new_chunks)) if balance else new_chunks)
 
-    @also_accepts(earlier.map_blocks)
     def map_blocks(self, func: Callable[..., object], *args: object, **settings: Any) -> Array:
         """Call a function on each chunk; see :func:`coterie.array.map_blocks`."""
         if any(map(borrowed_dask.differs_by_block, args)):
@@ -718,7 +709,6 @@ class Array(BaseArray):
             return self.to_dask_array().map_blocks(func, *args, **settings)
         return blocks.map_blocks(func, self, *args, **settings)
 
-    @also_accepts(earlier.map_overlap)
     def map_overlap(
         self,
         func: Callable[..., object],

@@ -17,7 +17,6 @@ from xarray.namedarray.parallelcompat import ChunkManagerEntrypoint
 
 import coterie.array as da
 from coterie._base.borrowed import xarray as borrowed_xarray
-from coterie._base.former import keep_pickled_paths
 from coterie._base.warning import warn_caller
 from coterie.array import core
 from coterie.array._core import calls, chunking, memory
@@ -222,6 +221,3 @@ class ChunkManager(ChunkManagerEntrypoint[Any]):
         from coterie.array._dask import lazy_writes  # it imports Dask, which only a lazy write needs
 
         return lazy_writes.delayed(written, targets)
-
-
-keep_pickled_paths(__name__)

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias, cast
 import numpy as np
 
 from coterie._coterie import ArrayNode
-from coterie.array._core import calls, chunking, earlier
+from coterie.array._core import calls, chunking
 from coterie.array._core.base import Array, arrays_in, from_node, known_shape, with_chunks
 from coterie.array._core.expressions import Region
 from coterie.array._core.types import ArrayLike, ChunksLike, DType, DTypeLike, NDArray, ShapeLike
@@ -207,7 +207,6 @@ class Generator:
         # The drawn offset may overflow a signed dtype. That is harmless, because adding `low` wraps it back into range.
         return astype(drawn, kind) + kind.type(low)
 
-    @earlier.also_accepts(earlier.choice)
     def choice(
         self,
         a: Any,

@@ -20,8 +20,6 @@ from coterie.raft.log import Position, Run, Snapshot, SnapshotId
 __all__ = [
     "Append",
     "Appended",
-    "Beat",
-    "Heard",
     "Heartbeat",
     "HeartbeatResponse",
     "Install",
@@ -383,7 +381,7 @@ class Superseded(Message):
     snapshot: SnapshotId
 
 
-# Names of earlier releases.
+# Stored pickles name these.
 Heard = HeartbeatResponse
 Beat = Heartbeat
 

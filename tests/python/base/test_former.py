@@ -1,4 +1,4 @@
-"""Pickles name only public paths and the frozen private paths of release 0.6.0, and old paths still resolve.
+"""The private paths in each release's pickles still load, and handles and rings name only paths of the last release.
 
 tests/releases/mixed/test_pickles.py has that release read this build's pickles.
 """
@@ -20,29 +20,15 @@ from coterie._cluster.connect.following import connect_following
 from coterie._distributed import tasks as cluster_tasks
 from support.serialization import pickle_samples as samples
 
-RECORDED = Path(__file__).parents[2] / "data" / "release-0.6.0"
-RECORDED_PATHS = (RECORDED / "pickled-paths.txt").read_text().split()
-#: The private names in the pickles of lazy arrays that the record of 0.6.0 lacks, by module.
-LATER_NAMES = {
-    "_core.running": "engine_for",
-    "_core.windows": "WindowFunction",
-    "_interop.xarray": "_map_blocks",
-    "_io.pickling": "_node",
-    "_routines.histograms": "_Counts",
-    "_routines.order_statistics": "_of_lines",
-    "_routines.outputs": "Output _call_and_box _call_and_pack _unbox _unpack",
-    "_routines.products": "_on_dense_windows",
-    "_routines.reductions": "_complex",
-    "_routines.windows": "_viewed _weighted",
+DATA = Path(__file__).parents[2] / "data"
+#: The private paths in the pickles of each release that has a record of them.
+RECORDED_PATHS = {
+    version: set((DATA / f"release-{version}" / "pickled-paths.txt").read_text().split())
+    for version in ("0.6.0", "0.9.0")
 }
-LATER_PATHS = [
-    f"coterie.array.{module}:{name}" for module, names in LATER_NAMES.items() for name in names.split()
-]
-#: The private paths that pickles may name. A new class that gets pickled needs a public name instead.
-FROZEN = {*RECORDED_PATHS, *LATER_PATHS}
-# These are caught before they reach a user.
-INTERNAL_ERRORS = {"EntryTooLargeError", "_LockUnansweredError"}
-REMEDY = "give a new class a public name; after a move, see PICKLED_PATHS in _base/former.py"
+#: The private paths that pickles of handles and rings may name. A new class that they need gets a public name.
+FROZEN = RECORDED_PATHS["0.9.0"]
+REMEDY = "give a new class a public name; after a move, see _base/former.py"
 
 
 def load(path: str) -> object:
@@ -70,16 +56,9 @@ def test_the_pickles_of_handles_name_only_public_and_frozen_paths(cluster, conne
     assert not unknown(paths), REMEDY
 
 
-@pytest.mark.slow
-@pytest.mark.ci
-@pytest.mark.parametrize(
-    "make", [samples.public_names, samples.recorded_objects, samples.bags, samples.arrays, samples.errors]
-)
-def test_other_pickles_name_only_public_and_frozen_paths(make, tmp_path, monkeypatch) -> None:
-    monkeypatch.chdir(tmp_path)
-    objects = {name: each for name, each in make().items() if name not in INTERNAL_ERRORS}
-    assert len(objects) > 10
-    assert not unknown(samples.names_in_pickles(objects)), REMEDY
+def test_the_pickles_of_rings_name_only_public_and_frozen_paths() -> None:
+    rings = {kind.__name__: kind(["a", "b"]) for kind in (coterie.ConsistentHash, coterie.ring.Jump)}
+    assert not unknown(samples.names_in_pickles(rings)), REMEDY
 
 
 def test_the_guard_sees_a_private_path() -> None:
@@ -87,16 +66,14 @@ def test_the_guard_sees_a_private_path() -> None:
     assert unknown(paths) == {"coterie._base.former:FormerModules"}
 
 
-def test_each_frozen_path_leads_to_an_object_that_pickles_under_it() -> None:
-    for path in sorted(FROZEN):
+@pytest.mark.parametrize("version", RECORDED_PATHS)
+def test_each_path_in_the_pickles_of_a_release_loads(version) -> None:
+    for path in sorted(RECORDED_PATHS[version]):
         try:
-            value = load(path)
+            assert load(path) is not None
         except ModuleNotFoundError as error:
-            if error.name == "distributed":  # an optional dependency
-                continue
-            raise
-        for dumps in (pickle.dumps, cloudpickle.dumps):
-            assert samples.names_in(dumps(value)) == {path}, REMEDY
+            if error.name != "distributed":  # an optional dependency
+                raise
 
 
 def test_each_row_of_the_table_moves_frozen_paths() -> None:
@@ -114,8 +91,9 @@ def test_a_module_can_move_out_of_a_package_that_is_gone(monkeypatch) -> None:
         del sys.modules["coterie._gone.rings"], sys.modules["coterie._gone"], coterie._gone
 
 
-def test_tasks_that_the_release_has_pickled_run(monkeypatch) -> None:
-    tasks, task, with_key = pickle.loads((RECORDED / "tasks.pickle").read_bytes())
+@pytest.mark.parametrize("version", RECORDED_PATHS)
+def test_tasks_that_a_release_has_pickled_run(version, monkeypatch) -> None:
+    tasks, task, with_key = pickle.loads((DATA / f"release-{version}" / "tasks.pickle").read_bytes())
     monkeypatch.setenv("COTERIE_URL", "memory:recorded-tasks")
     with tasks.client:
         jobs = [task.enqueue(2, 3), with_key.enqueue(4, 5), with_key.enqueue(0, 0)]

@@ -49,7 +49,7 @@ def test_each_setting_of_a_member_is_an_option_with_the_same_default():
     declare_member(command := Parser())
     defaults = {action.dest: default for action, default in command.get_default("defaults").items()}
     for name, parameter in inspect.signature(Member).parameters.items():
-        if name not in ("client_listen", "timeout", "secret", "tls"):
+        if name not in ("timeout", "secret", "tls"):
             assert defaults[name] == (None if parameter.default is parameter.empty else parameter.default)
 
 

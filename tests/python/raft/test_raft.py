@@ -181,7 +181,7 @@ SNAPSHOT = raft.Snapshot(raft.SnapshotId(raft.Position(1, 9), 2), (1, raft.Membe
 SAMPLES: dict[str, Any] = {
     "term": 2, "index": 9, "sent": 0.05, "granted": True, "last": raft.Position(1, 3), "previous": raft.Position(1, 3), "commit": 3,
     "matched": 2, "joined": 1, "hint": raft.Position(1, 2), "lease": True, "snapshot": SNAPSHOT, "offset": 0,
-    "data": b"abcd", "token": 7, "round": 8, "beat": messages.Beat(7, 0.05), "transfer": (1, 9),
+    "data": b"abcd", "token": 7, "round": 8, "beat": messages.Heartbeat(7, 0.05), "transfer": (1, 9),
     "entries": (raft.Run(1, 4, (b"x",)), raft.Run(2, 5, None), raft.Run(2, 6, raft.Membership.of([1, 2]))),
     "cluster": 5, "id": 1, "vote": 3, "hard": records.HardState(2, 1), "base": raft.Position(0, 0),
     "membership": (1, raft.Membership.of([1, 2])), "role": "Leader", "leader": 2, "length": 4, "to": 3, "reason": "why",

@@ -750,7 +750,7 @@ class FaithfulVoter(sim.Process):
             case messages.Append(term, previous, joined=joined, beat=beat, entries=entries):
                 self.enters(term, out)
                 if beat is not None:
-                    out.send(sender, messages.Heard(term, beat))
+                    out.send(sender, messages.HeartbeatResponse(term, beat))
                 if previous == self.last:
                     if entries:
                         out.persist(records.Append(entries))

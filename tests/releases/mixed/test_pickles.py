@@ -1,4 +1,4 @@
-"""Each release since 0.6.0 opens and uses what this build pickles.
+"""The last release uses the handles and rings that this build pickles, and this build computes its lazy arrays.
 
 `make test-mixed` runs it. `COTERIE_PYTHON_BEFORE` names a Python with the release. That Python also runs this file.
 """
@@ -16,17 +16,9 @@ import numpy as np
 import pytest
 
 import coterie
-from coterie import check
 from coterie.tasks import Tasks
 from support.serialization import pickle_samples as samples
 from support.waiting import TIMEOUT
-
-# These have gained fields, arguments or a class since a release, which therefore refuses them.
-REFUSED = {
-    "0.6.0": {"Coordinator", "Diagram", "LazyFrame", "Player", "bag 3", "bag to_dataframe"},
-    "0.7.0": set(),
-    "0.8.0": set(),
-}
 
 both_picklers = pytest.mark.parametrize(
     "dumps", [pickle.dumps, cloudpickle.dumps], ids=["pickle", "cloudpickle"]
@@ -40,8 +32,6 @@ def in_release(tmp_path, monkeypatch):
     python = os.environ["COTERIE_PYTHON_BEFORE"]
     program = "import coterie, sys; print(coterie.__version__, *sys.version_info[:2])"
     version, *language = subprocess.check_output([python, "-Ic", program], text=True).split()
-    if version not in REFUSED:
-        pytest.skip("the paths in pickles are frozen since 0.6.0")
     # The release borrows NumPy and the other libraries. They come last, so that it imports its own Coterie.
     assert tuple(map(int, language)) == sys.version_info[:2], "install the release for the same Python"
     program = f"import coterie, runpy, sys; sys.path += {sys.path!r}; runpy.run_path({__file__!r}, run_name='__main__')"
@@ -114,45 +104,16 @@ def test_the_release_uses_asynchronous_handles(in_release, dumps):
         assert in_release(use_asynchronous_handles, data) == (b"value", 1)
 
 
-def use(thing):  # noqa: C901, PLR0911 - a case for each kind of object
-    """Return what an object computes, as plain data. Of an object that computes nothing, return its text."""
-    match type(thing).__module__, type(thing).__name__:
-        case "coterie.bag", "Bag":
-            return sorted(map(repr, thing.compute(scheduler="sync")))
-        case "coterie.bag", "Item":
-            return thing.compute(scheduler="sync")
-        case "coterie.bag", "LazyFrame":
-            return thing.compute(scheduler="sync").to_dict()
-        case "coterie.array", "Array":
-            return thing.compute().tolist()
-        case "coterie.array.random", "Generator" | "RandomState":
-            return thing.normal(size=3).compute().tolist()
-        case "coterie.ml", _:
-            method = getattr(thing, "transform", None) or thing.predict
-            return [*method([[2.0, 2.0], [7.0, 8.0]]).round(6).flat]
-        case "coterie.ring", name if name not in ("Laws", "MemcacheHasher"):
-            return [thing.get(f"key {number}") for number in range(30)]
-        case "coterie.balance", "Route":
-            return repr(thing).replace(", backups=None", "")  # a field of 0.8.0
-        case "coterie.check", "History":
-            return check.linearizable(thing, "register").is_linearizable
-        case "coterie.sim", "Trace":
-            return [(row.at, row.node, row.text) for row in thing.filter(verb="become")]
-        case _, name if isinstance(thing, BaseException):
-            return name, str(thing)
-        case _, name if " at 0x" in repr(thing) or name in ("Row", "Diagram", "Player"):
-            return name
-    return repr(thing)
+def look_up_keys(pickles):
+    return {name: [pickle.loads(data).get(f"key {n}") for n in range(30)] for name, data in pickles.items()}
 
 
-def use_each(pickles):
-    results = {}
-    for name, data in pickles.items():
-        try:
-            results[name] = use(pickle.loads(data))
-        except (AttributeError, TypeError) as error:
-            results[name] = error
-    return results
+@both_picklers
+def test_rings_place_keys_alike_in_the_release(in_release, dumps):
+    objects = samples.recorded_objects()
+    pickles = {name: dumps(each) for name, each in objects.items() if isinstance(each, coterie.ring.Ring)}
+    assert len(pickles) > 4
+    assert in_release(look_up_keys, pickles) == look_up_keys(pickles)
 
 
 def list_public_names(_):
@@ -161,28 +122,6 @@ def list_public_names(_):
 
 def load_each(pickles):
     return [name for name, data in pickles.items() if callable(pickle.loads(data))]
-
-
-@both_picklers
-def test_objects_give_the_same_results_in_the_release(in_release, dumps):
-    objects = samples.recorded_objects() | samples.bags() | samples.errors()
-    # The release lacks the first two classes, and the others never reach a user.
-    lacking = (
-        "coterie.sim.Value(",
-        "coterie.AmbiguousClusterError(",
-        "EntryTooLargeError",
-        "_LockUnansweredError",
-    )
-    # These could not be pickled before 0.8.0.
-    later = {"DistributedSystem", "Node", "Paxos", "PaxosAcceptor", "PaxosMessage"}
-    names = [name for name in objects if not name.startswith(lacking) and name not in later]
-    pickles = {name: dumps(objects[name]) for name in names}
-    ours = use_each(pickles)
-    theirs = in_release(use_each, pickles)
-    assert not [name for name in ours if isinstance(ours[name], Exception)]
-    different = {name: theirs[name] for name in ours if ours[name] != theirs[name]}
-    assert different.keys() == REFUSED[in_release.version], different
-    assert all(isinstance(result, Exception) for result in different.values())
 
 
 def compute_each(pickles):
@@ -205,22 +144,6 @@ ignore_conversions = pytest.mark.filterwarnings("ignore:sort gave elements of dt
 
 
 @ignore_conversions
-def test_the_release_computes_our_lazy_arrays(in_release):
-    # The release calls a function once for each output, so it lacks what shares the calls. Its engine also
-    # refuses the inverse hyperbolic functions, which the last two use.
-    lacking = ("apply_gufunc(np.modf", "acosh", "asinh", "atanh", "stats.skewtest", "stats.normaltest")
-    # Since 0.9.0, windows are strided views, and ranks along an axis have a function of their own.
-    lacking += tuple(
-        f"{nan}{name}(x, " for nan in ("", "nan") for name in ("median", "percentile", "quantile")
-    )
-    lacking += ("stride_tricks.sliding_window_view(",)
-    if in_release.version == "0.6.0":
-        lacking += ("bincount(k, minlength",)  # it lacks the counts that share a pass with other reductions
-    pickles = {name: data for name, data in pickle_arrays(None).items() if not name.startswith(lacking)}
-    assert_close(in_release(compute_each, pickles), compute_each(pickles))
-
-
-@ignore_conversions
 def test_we_compute_the_lazy_arrays_of_the_release(in_release):
     pickles = in_release(pickle_arrays, None)
     assert_close(compute_each(pickles), in_release(compute_each, pickles))
@@ -228,7 +151,9 @@ def test_we_compute_the_lazy_arrays_of_the_release(in_release):
 
 def test_the_release_finds_its_public_classes_and_functions(in_release):
     public = samples.public_names()
-    pickles = {name: pickle.dumps(public[name]) for name in in_release(list_public_names, None)}
+    pickles = {
+        name: pickle.dumps(public[name]) for name in in_release(list_public_names, None) & public.keys()
+    }
     assert len(pickles) > 500
     assert in_release(load_each, pickles) == list(pickles)
 

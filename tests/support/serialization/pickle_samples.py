@@ -1,4 +1,4 @@
-"""Objects whose pickles another release may read. This file runs with this build and with release 0.6.0."""
+"""Objects whose pickles another release may read. This file runs with this build and with the last release."""
 
 from __future__ import annotations
 

@@ -37,14 +37,14 @@ def frozen(value: Value) -> Value:
     return bytes(value) if isinstance(value, (bytearray, memoryview)) else value
 
 
-def chosen_keys(key: Key | None, prefix: Key | bool) -> tuple[Key, bool]:
-    """Return ``(key, False)`` or ``(prefix, True)``. A boolean `prefix`, as in release 0.1, is also accepted."""
-    if isinstance(prefix, bool):
-        if key is None:
-            raise ConfigError("pass key= or prefix=")
-        return key, prefix
+def chosen_keys(key: Key | None, prefix: Key | None) -> tuple[Key, bool]:
+    """Return ``(key, False)`` or ``(prefix, True)``."""
+    if key is not None and prefix is not None:
+        raise ConfigError("pass key= or prefix=, not both, as in delete(prefix='users/')")
     if key is not None:
-        raise ConfigError("pass key= or prefix=, not both")
+        return key, False
+    if prefix is None:
+        raise ConfigError("pass key= or prefix=")
     return prefix, True
 
 

@@ -45,7 +45,7 @@ class Steps:
             self._steps.append(("put", key, frozen(value), seconds))
         return self
 
-    def delete(self, key: Key | None = None, *, prefix: Key | bool = False) -> Self:
+    def delete(self, key: Key | None = None, *, prefix: Key | None = None) -> Self:
         """Delete a key, or all keys that begin with `prefix`."""
         self._steps.append(("delete", *chosen_keys(key, prefix)))
         return self

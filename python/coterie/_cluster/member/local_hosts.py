@@ -35,9 +35,9 @@ _PORTS = 4
 _SEGMENT_BYTES = 4 << 20
 # Seconds between two checks whether another process has created the store.
 _CREATION_INTERVAL = 0.005
-# Seconds between two searches for dead holders. Processes that stand by search, too, because a host of 0.7.0 does not.
+# Seconds between two searches for dead holders, and the timeout of each.
 _SWEEP_INTERVAL = 0.1
-_STANDBY_SWEEP_INTERVAL = 2.0
+_SWEEP_TIMEOUT = 2.0
 
 
 class ClientCore(Protocol):
@@ -142,8 +142,8 @@ class LocalHost(Host):
 
     def _own_ports(self) -> list[int]:
         """Return the directory's ports, unless they may be those of the original from which it was copied."""
-        # A volume's number can also change at a reboot. Ports that are in use for this directory stay, because a host of
-        # 0.7.0 or a cluster's member never records the new number.
+        # A volume's number can also change at a reboot. Ports that are in use for this directory stay, because a
+        # cluster's member never records the new number.
         if self._ports or not self._local.has_changed_volume():
             return self._local.ports()
         is_in_use = self._local.cluster_addresses() or is_locked(self._directory)
@@ -172,10 +172,10 @@ class LocalHost(Host):
             self._release()
 
     def _sweep_if_due(self) -> None:
-        interval = _STANDBY_SWEEP_INTERVAL if self._member is None else _SWEEP_INTERVAL
-        if time.monotonic() >= self._swept_at + interval and (cores := self._cores()):
+        is_due = self._member is not None and time.monotonic() >= self._swept_at + _SWEEP_INTERVAL
+        if is_due and (cores := self._cores()):
             # This thread must not wait for the member, because it may have to start it.
-            self._free_dead_holders(cores[0], _STANDBY_SWEEP_INTERVAL, waits=False)
+            self._free_dead_holders(cores[0], _SWEEP_TIMEOUT, waits=False)
 
     def _free_dead_holders(self, core: ClientCore, timeout: float, *, waits: bool) -> None:
         self._swept_at = time.monotonic()

@@ -72,8 +72,6 @@ class Member(Client):
         addresses of its `peers`.
     data_dir : path-like
         The member's data directory, which is created if it does not exist. No other process may use it.
-    client_listen : None
-        Reserved for an etcd-compatible interface.
     cluster : str, default "coterie"
         The cluster's name. The member refuses members and clients that use another name.
     secret : bytes, path-like or False, optional
@@ -153,7 +151,7 @@ class Member(Client):
 
         The member raises its soft limit of open files to twice this number plus 1,024, if the hard limit allows.
         Clients cannot use the last 64 file descriptors, or the last quarter if that is fewer. If all members are full,
-        a new client gets an error that is both an `OverloadedError` and an `UnavailableError`.
+        a new client gets an `OverloadedError`.
     watches_max : int, default 65,536
         The maximum number of watches of one connected client.
     leases_max : int, default 65,536
@@ -227,7 +225,6 @@ class Member(Client):
         peers: Mapping[str, str] | None = None,
         join: str | None = None,
         data_dir: str | os.PathLike[str],
-        client_listen: None = None,
         cluster: str = "coterie",
         secret: File | Literal[False] | None = None,
         next_secret: File | None = None,
@@ -252,8 +249,6 @@ class Member(Client):
     ) -> None:
         if role not in ("voter", "observer"):
             raise ConfigError(f"role is 'voter' or 'observer', not {role!r}")
-        if client_listen is not None:
-            raise ConfigError("client_listen is reserved for etcd's interface, which members do not have yet")
         if not isinstance(audit, (str, os.PathLike, type(None))):
             raise refused("audit", audit, "the path of a file")
         if not isinstance(next_secret, (bytes, str, os.PathLike, type(None))):

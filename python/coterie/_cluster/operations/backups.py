@@ -15,7 +15,7 @@ from coterie._cluster.client.values import members_of
 from coterie._cluster.connect.urls import member_addresses
 from coterie._cluster.member.dialer import Dialer
 from coterie._cluster.operations.archive_files import UNRESTORED_KEYS, KeyState, Location
-from coterie.exceptions import AuthError, ConfigError, StorageError, UnavailableError
+from coterie.exceptions import AuthError, ConfigError, OverloadedError, StorageError, UnavailableError
 
 # The amount that a restore adds to the revision: `RESTORED_BY` in `src/core/store/backup.rs`.
 _RESTORED_BY = 10**12
@@ -57,7 +57,7 @@ def _check_cluster(url: str, serving: set[int], dialer: Dialer) -> None:
     for address in addresses if len(serving) == 1 < len(addresses) else ():
         try:
             members = _member_ids(f"coterie://{address}", dialer)
-        except (AuthError, UnavailableError):
+        except (AuthError, OverloadedError, UnavailableError):
             continue
         if len(members) > 1 and members.isdisjoint(serving):
             raise ConfigError(

@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from coterie._base.borrowed import xarray as borrowed_xarray
-from coterie._base.former import keep_pickled_paths
 from coterie.array._core.base import Array
 from coterie.array._core.types import DType, NDArray
 
@@ -177,6 +176,3 @@ def takes(function: Any, name: str) -> bool:
         return name in inspect.signature(function).parameters
     except (TypeError, ValueError):
         return False
-
-
-keep_pickled_paths(__name__)

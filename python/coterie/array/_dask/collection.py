@@ -15,7 +15,6 @@ from typing import Any
 import numpy as np
 
 from coterie._base.borrowed import dask as borrowed_dask, distributed as borrowed_distributed
-from coterie._base.former import keep_pickled_paths
 from coterie._distributed import layers
 from coterie._distributed.scope import is_future
 from coterie.array._core.base import Array
@@ -274,6 +273,3 @@ def _rebuilt(
         return x.copy()
     whole = from_delayed(value, x.shape, x.dtype, np.ma.empty(0) if is_masked(x) else None)
     return whole if math.isnan(x.size) else whole.rechunk(x.chunks)
-
-
-keep_pickled_paths(__name__)

@@ -8,7 +8,6 @@ from collections.abc import Callable
 
 import numpy as np
 
-from coterie._base.former import keep_pickled_paths
 from coterie._coterie import ArrayNode
 from coterie._distributed.scope import is_future
 from coterie.array._core import calls
@@ -116,6 +115,3 @@ def _nodes(program: Program) -> list[ArrayNode]:
 def _node(program: Program) -> ArrayNode:
     (node,) = _nodes(program)
     return node
-
-
-keep_pickled_paths(__name__)

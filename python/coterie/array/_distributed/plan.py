@@ -17,7 +17,6 @@ from typing import NamedTuple
 
 import numpy as np
 
-from coterie._base.former import keep_pickled_paths
 from coterie._distributed.graph import Shared, Source, Task
 from coterie._distributed.tasks import Parcel, size_of
 from coterie._pool.functions import Dumper
@@ -335,6 +334,3 @@ def _warn_of_large_blocks(step: Step, call: Call) -> None:
     if size > _HELD:
         message = f"{step.name} cannot be divided among the workers of a cluster: a single one needs {size / 1e9:.1f} GB for it"
         warnings.warn(message, RuntimeWarning, stacklevel=1)
-
-
-keep_pickled_paths(__name__)

@@ -10,7 +10,6 @@ from typing import Any, NamedTuple, get_args
 
 import numpy as np
 
-from coterie._base.former import keep_pickled_paths
 from coterie._coterie import ArrayBlock, ArrayNode, array_compute
 from coterie._distributed.cancellation import checkpoint
 from coterie._distributed.tasks import Parcel, opened
@@ -225,6 +224,3 @@ def _merged(name: str, one: list[NDArray], other: list[NDArray]) -> list[NDArray
         wins = is_better | (other_is_nan & ~is_nan) | (is_equal & (other_index < index))
         return [np.where(wins, other_index, index), np.where(wins, other_value, value)]
     return [_JOIN[name](one[0], other[0])]
-
-
-keep_pickled_paths(__name__)

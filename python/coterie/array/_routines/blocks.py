@@ -266,8 +266,7 @@ def call_blocks(
     # Inputs that the engine cannot represent are converted below, and then passed to this function again.
     again = functools.partial(call_blocks, name=name, out_ind=out_ind, chunks=chunks, as_lists=as_lists)
     again = functools.partial(again, dtype=dtype, is_users=is_users, stays_here=stays_here, home=home)
-    # Earlier releases do not know this argument, and `again` may be pickled.
-    again = functools.partial(again, is_xarrays=True) if is_xarrays else again
+    again = functools.partial(again, is_xarrays=is_xarrays)
     # The engine does not support masks. Input masks are passed as separate arrays, and the output mask is returned as a
     # field of a structured array, so that the function still runs only once for each block.
     if dtype.names == MASKED or _any_has_mask([array for array, _ in chunked]):

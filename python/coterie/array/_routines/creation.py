@@ -10,7 +10,7 @@ from typing import Any, Literal, TypedDict, Unpack, overload
 import numpy as np
 
 from coterie._coterie import ArrayNode
-from coterie.array._core import calls, chunking, earlier
+from coterie.array._core import calls, chunking
 from coterie.array._core.base import Array, arrays_in, from_node, known_shape, with_chunks
 from coterie.array._core.memory import from_numpy
 from coterie.array._core.types import ArrayLike, ChunksLike, DType, DTypeLike, NDArray, ShapeLike
@@ -610,7 +610,6 @@ def asanyarray(
     return asarray(a, dtype, chunks, **layout)
 
 
-@earlier.also_accepts(earlier.array, is_method=False)
 def array(
     x: object,
     dtype: DTypeLike | None = None,

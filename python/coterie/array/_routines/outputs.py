@@ -76,7 +76,6 @@ def _call_for_one(
 ) -> Array:
     letters, chunks, dtype, select = output
 
-    # Release 0.6.0 lacks this module. It can load a pickle of this function, which names nothing from here.
     def call(block: Block, blocks: list[NDArray], /, **named: object) -> NDArray:
         return select(function(blocks, **named), of_block(chunks, block))
 

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from coterie._base.contexts import contextmanager
-from coterie._base.former import keep_pickled_paths
 from coterie._base.sizes import parse_bytes
 from coterie._base.warning import warn_caller
 from coterie._coterie import ArrayBlock, ArrayNode, array_compute
@@ -231,8 +230,7 @@ def context_for(arrays: Sequence[object], **settings: Any) -> ComputeContext:
     )
     if (context := active_context()) is None or any(is_given) or settings.get("retries"):
         return _new_context(arrays, **settings)
-    # Released programs did not give such calls the limit, so they must not fail because of it.
-    return _following(replace(context.for_step(), may_exceed_limit=True), arrays)
+    return _following(context.for_step(), arrays)
 
 
 def _new_context(
@@ -517,6 +515,3 @@ def _warn_of_pull(context: ComputeContext, arrays: Sequence[Array], reason: str)
         from coterie.array._distributed import running as cluster  # only clusters need it
 
         cluster.warn_of_pull(sum(array.nbytes for array in arrays), reason, context.cluster)
-
-
-keep_pickled_paths(__name__)

@@ -199,7 +199,7 @@ async def test_a_task_that_is_canceled_as_it_gets_the_lock_holds_nothing(
         await asyncio.wait([task])
         if not task.cancelled():
             await until(lambda: is_(queued(one, name), 1))
-            await one.kv.delete(f"\0queue/lock/{name}\0", prefix=True)
+            await one.kv.delete(prefix=f"\0queue/lock/{name}\0")
         await until(lambda: is_(queued(one, name), 0))
 
 

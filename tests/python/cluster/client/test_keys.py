@@ -156,7 +156,7 @@ def test_a_range_is_in_order_and_bounded_as_asked(client: Client, prefix: str) -
     assert names(start=prefix + "1", end=prefix + "3") == "12"
     assert [entry.value for entry in client.kv.range(prefix, keys_only=True)] == [b""] * 5
     assert client.kv.count(prefix) == 5
-    assert client.kv.delete(prefix, prefix=True) == 5
+    assert client.kv.delete(prefix=prefix) == 5
     assert client.kv.range(prefix) == []
 
 

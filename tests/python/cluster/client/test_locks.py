@@ -146,7 +146,7 @@ def test_names_of_keys_locks_and_elections_are_independent(connect: Connect, pre
     with one.lock(f"{prefix}/7", timeout=TIMEOUT), one.lock(prefix, timeout=TIMEOUT) as lock:
         assert one.election(prefix).leader() is None
         assert one.election(prefix).campaign("one", timeout=TIMEOUT)
-        assert other.kv.delete(prefix, prefix=True) == 1
+        assert other.kv.delete(prefix=prefix) == 1
         assert not other.lock(prefix).acquire(blocking=False)
         assert other.kv.range(prefix) == []
         assert other.kv.entry(lock.key) is not None

@@ -43,7 +43,7 @@ def test_a_watch_sees_all_changes_of_its_keys_and_no_others(connect: Connect, pr
         for n in range(100):
             other.kv.put(f"{prefix}{n}", str(n))
             other.kv.put(f"x{prefix}{n}", str(n))
-        other.kv.delete(prefix, prefix=True)
+        other.kv.delete(prefix=prefix)
         events = [next(watch) for _ in range(200)]
     assert [event.value for event in events[:100]] == [str(n).encode() for n in range(100)]
     assert {event.kind for event in events[100:]} == {"delete"}

@@ -454,7 +454,6 @@ def test_a_setting_that_makes_no_sense_is_refused_before_anything_is_started(tmp
         ({"role": "boss"}, "voter"),
         ({"secret": b"short"}, "16 bytes"),
         ({"election_timeout": 0.0}, "positive"),
-        ({"client_listen": "127.0.0.1:2379"}, "reserved"),
     ]:
         with pytest.raises(ConfigError, match=complaint):
             Member("a", **{"listen": "127.0.0.1:0", "data_dir": directory, **settings})  # type: ignore[arg-type]
@@ -665,7 +664,7 @@ def test_a_full_store_of_format_7_accepts_writes_once_it_has_room_and_is_disarme
     with Member("a", listen="127.0.0.1:0", data_dir=tmp_path, quota=20_000, format_version=7) as member:
         with pytest.raises(QuotaError):
             fill(member)
-        member.kv.delete("key ", prefix=True)
+        member.kv.delete(prefix="key ")
         member.compact(member.status().revision)
         with pytest.raises(QuotaError):
             member.kv["small"] = "still"

@@ -206,7 +206,7 @@ class KeyValue(Requester[Core]):
         return count
 
     def delete(
-        self, key: Key | None = None, *, prefix: Key | bool = False, timeout: float | None = None
+        self, key: Key | None = None, *, prefix: Key | None = None, timeout: float | None = None
     ) -> int:
         """Delete a key, or all keys that begin with `prefix`, and return how many keys were deleted."""
         return self._core.delete(*chosen_keys(key, prefix), self._wait(timeout))

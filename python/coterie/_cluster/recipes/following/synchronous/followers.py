@@ -18,7 +18,14 @@ from coterie._cluster.client.threads import Condition, sleep, spawn
 from coterie._cluster.client.values import RawEvent
 from coterie._cluster.recipes.following import copies
 from coterie._cluster.recipes.following.copies import Linger, LocalCopy, ReplaceableWatch, all_copies
-from coterie.exceptions import AuthError, CompactedError, CoterieError, StoppedError, UnavailableError
+from coterie.exceptions import (
+    AuthError,
+    CompactedError,
+    CoterieError,
+    OverloadedError,
+    StoppedError,
+    UnavailableError,
+)
 
 # Seconds to wait for a revision's event before rereading the keys. No event comes if only unwatched keys changed.
 _SOON = 0.02
@@ -117,10 +124,10 @@ class Follower(LocalCopy):
         while self.failure is None:
             try:
                 self.follow()
-            except UnavailableError:
-                sleep(_RETRY_INTERVAL)
-                continue
             except CoterieError as error:
+                if _is_unreachable(error):
+                    sleep(_RETRY_INTERVAL)
+                    continue
                 self.fail(error)
             return
 
@@ -128,7 +135,7 @@ class Follower(LocalCopy):
         """Handle the watch's next batch or its error, and return whether to wait for more events."""
         if batch:
             self._take_batch(batch)
-        elif isinstance(failure, UnavailableError):
+        elif _is_unreachable(failure):
             sleep(_RETRY_INTERVAL)
         elif isinstance(failure, CompactedError):
             # `follow_again` starts another reader with a new watch, so this reader ends.
@@ -152,6 +159,13 @@ class Follower(LocalCopy):
             raise UnavailableError(
                 f"the copy is still at revision {self.revision} after {wait:g} seconds, and has not reached revision {revision}"
             )
+
+
+def _is_unreachable(error: CoterieError | None) -> bool:
+    """Return whether an error says that no member answers, or that none has room for this client."""
+    if isinstance(error, OverloadedError):
+        return str(error.limit).startswith("clients_max")
+    return isinstance(error, UnavailableError)
 
 
 def _apply_events(

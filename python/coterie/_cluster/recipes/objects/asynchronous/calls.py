@@ -22,6 +22,7 @@ from coterie._cluster.recipes.objects.snapshots import Progress
 from coterie.exceptions import (
     AuthError,
     CoterieError,
+    OverloadedError,
     QuotaError,
     StoppedError,
     UnavailableError,
@@ -286,7 +287,7 @@ class ObjectFollower(ObjectCopy, Follower):
             self._save_now = None
         try:
             await self._save_changes()
-        except (UnavailableError, UnknownOutcomeError):
+        except (OverloadedError, UnavailableError, UnknownOutcomeError):
             self._plan_snapshot()
 
     async def flush(self) -> None:

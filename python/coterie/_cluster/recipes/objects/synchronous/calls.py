@@ -23,6 +23,7 @@ from coterie._cluster.recipes.objects.snapshots import Progress
 from coterie.exceptions import (
     AuthError,
     CoterieError,
+    OverloadedError,
     QuotaError,
     StoppedError,
     UnavailableError,
@@ -287,7 +288,7 @@ class ObjectFollower(ObjectCopy, Follower):
             self._save_now = None
         try:
             self._save_changes()
-        except (UnavailableError, UnknownOutcomeError):
+        except (OverloadedError, UnavailableError, UnknownOutcomeError):
             self._plan_snapshot()
 
     def flush(self) -> None:
