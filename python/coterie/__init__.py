@@ -126,7 +126,7 @@ if TYPE_CHECKING:
         textbook as textbook,
     )
     from coterie._cluster.client.fence import Fence
-    from coterie._cluster.connect.synchronous import DatabaseTransaction, connect, recover, transaction
+    from coterie._cluster.connect.interface_sync import DatabaseTransaction, connect, recover, transaction
     from coterie._cluster.local.cluster import Cluster
     from coterie._cluster.member.embedded import embed
     from coterie._cluster.member.member import Member
@@ -193,7 +193,7 @@ _LAZY_NAMES = {
     "AsyncResult": "coterie._pool.results",
     "Cluster": "coterie._cluster.local.cluster",
     "ConsistentHash": "coterie.ring",
-    "DatabaseTransaction": "coterie._cluster.connect.synchronous",
+    "DatabaseTransaction": "coterie._cluster.connect.interface_sync",
     "Executor": "coterie._pool.executor",
     "Fence": "coterie._cluster.client.fence",
     "Future": "coterie._pool.executor",
@@ -202,12 +202,12 @@ _LAZY_NAMES = {
     "Pool": "coterie._pool.pool",
     "RecoveredPart": "coterie._cluster.recipes.transactions.databases",
     "TaskTimeoutError": "coterie.exceptions",
-    "connect": "coterie._cluster.connect.synchronous",
+    "connect": "coterie._cluster.connect.interface_sync",
     "embed": "coterie._cluster.member.embedded",
     "mapreduce": "coterie.bag._mapreduce",
-    "recover": "coterie._cluster.connect.synchronous",
+    "recover": "coterie._cluster.connect.interface_sync",
     "three_phase_commit": "coterie._cluster.recipes.transactions.commit",
-    "transaction": "coterie._cluster.connect.synchronous",
+    "transaction": "coterie._cluster.connect.interface_sync",
     "two_phase_commit": "coterie._cluster.recipes.transactions.commit",
     "use_engine": "coterie._distributed.choice",
 }

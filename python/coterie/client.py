@@ -35,7 +35,7 @@ if TYPE_CHECKING:
         Status,
         TransactionResult,
     )
-    from coterie._cluster.connect.synchronous import (
+    from coterie._cluster.connect.interface_sync import (
         Client,
         ClusterBarrier,
         Election,
@@ -95,7 +95,7 @@ __all__ = [
 _VALUES = ("Entries", "Entry", "Event", "Leader", "LockInfo", "MemberInfo", "Status", "TransactionResult")
 __getattr__ = import_on_use(
     __name__,
-    dict.fromkeys(__all__, "coterie._cluster.connect.synchronous")
+    dict.fromkeys(__all__, "coterie._cluster.connect.interface_sync")
     | dict.fromkeys(_VALUES, "coterie._cluster.client.values")
     | {
         "Rights": "coterie._cluster.client.rules",

@@ -16,8 +16,8 @@ def problems_in(text: str) -> list[str]:
         ("coterie.Pool", "_pool/pool.py"),
         ("coterie.ring", "ring/__init__.py"),
         ("coterie.ring.Maglev.get_n", "ring/_ring.py"),  # inherited
-        ("coterie.client.Lock", "_cluster/client/synchronous/locks.py"),  # generated
-        ("coterie.aio.Lock", "_cluster/client/asynchronous/locks.py"),
+        ("coterie.client.Lock", "_cluster/client/locks_sync.py"),  # generated
+        ("coterie.aio.Lock", "_cluster/client/locks_async.py"),
         ("coterie.raft.Node.holds_lease", "_coterie.pyi"),  # compiled
     ],
 )

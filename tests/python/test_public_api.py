@@ -115,7 +115,7 @@ def names_of(module: ModuleType) -> list[str]:
     is_package = hasattr(module, "__path__")
     names = []
     for name, thing in vars(module).items():
-        if name.startswith("_"):
+        if name.startswith("_") or name in ("Beat", "Heard"):  # only stored pickles name these two
             continue
         home = getattr(thing, "__module__", None) or ""
         is_ours = home == module.__name__ or (is_package and home.split(".")[0] == "coterie")

@@ -17,7 +17,7 @@ from database_servers import Mariadb, Pgbouncer, Postgres, psycopg
 
 import coterie
 import coterie.aio
-from coterie._cluster.recipes.transactions.synchronous.drivers import Part
+from coterie._cluster.recipes.transactions.drivers_sync import Part
 from coterie.client import Client
 from support.cluster.archives import run_command
 from support.programs import run_python
@@ -155,7 +155,7 @@ def lose_the_connections(
         raise ConnectionError("the connection broke")
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(f"coterie._cluster.recipes.transactions.synchronous.drivers.Part.{step}", broken)
+        patch.setattr(f"coterie._cluster.recipes.transactions.drivers_sync.Part.{step}", broken)
         if step == "roll_back":
             patch.setattr(coterie.DatabaseTransaction, "_decide", lambda _: False)
         with pytest.raises(coterie.CoterieError, match="recover"):
@@ -531,9 +531,7 @@ def test_mariadb_completes_a_part_after_its_crash(client: Client, mariadb: Maria
 def test_mariadb_keeps_a_part_for_its_connection_and_drops_a_read_only_one(
     client: Client, sales: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(
-        "coterie._cluster.recipes.transactions.synchronous.drivers.Part.close", lambda _: None
-    )
+    monkeypatch.setattr("coterie._cluster.recipes.transactions.drivers_sync.Part.close", lambda _: None)
     lose_the_connections(client, 1, owner := sales.connect(), writes=False)
     assert [part.outcome for part in coterie.recover(client, sales.connect())] == ["in progress"]
     owner.close()

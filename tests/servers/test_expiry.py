@@ -9,7 +9,7 @@ import pytest
 import coterie
 from coterie._cluster.backends.etcd.server import EtcdServer
 from coterie._cluster.backends.server import NoAnswer
-from coterie._cluster.client.synchronous.contexts import context_of
+from coterie._cluster.client.contexts_sync import context_of
 from support.waiting import eventually
 
 TIMEOUT = 30

@@ -138,7 +138,7 @@ def test_a_transaction_is_one_write_of_the_cluster(
 ) -> None:
     goes_on = threading.Event()
     monkeypatch.setattr(
-        "coterie._cluster.recipes.transactions.synchronous.databases.sleep", lambda _: goes_on.wait(60)
+        "coterie._cluster.recipes.transactions.databases_sync.sleep", lambda _: goes_on.wait(60)
     )
     with databases[0].connect() as one, databases[1].connect() as other:
         move(client, one, other)
@@ -163,7 +163,7 @@ def test_old_decisions_get_a_write_of_their_own_only_when_transactions_pause(
                 meeting.wait()
                 meeting.wait()
 
-    monkeypatch.setattr("coterie._cluster.recipes.transactions.synchronous.databases.sleep", sleep)
+    monkeypatch.setattr("coterie._cluster.recipes.transactions.databases_sync.sleep", sleep)
     with databases[0].connect() as one, databases[1].connect() as other:
         move(client, one, other)
         meeting.wait()
@@ -470,7 +470,7 @@ def test_other_backends_keep_decisions_too(
             with monkeypatch.context() as patch:
                 patch.setattr(psycopg.Connection, "tpc_commit", psycopg.Connection.close)
                 patch.setattr(
-                    "coterie._cluster.recipes.transactions.synchronous.databases._Coordinator.forget",
+                    "coterie._cluster.recipes.transactions.databases_sync._Coordinator.forget",
                     lambda *_: None,
                 )
                 move(client, one, other)  # as if its process had died after the decision

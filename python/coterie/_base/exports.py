@@ -7,31 +7,35 @@ from collections.abc import Callable, Mapping
 from importlib import import_module
 from typing import Any, TypeVar
 
-_Class = TypeVar("_Class", bound=type)
+_Named = TypeVar("_Named", bound=Callable[..., object])
 
 
-def public(module: str) -> Callable[[_Class], _Class]:
-    """Make a class print and pickle under its name in a public module, so that its file can move.
+def public(module: str) -> Callable[[_Named], _Named]:
+    """Make a class or function print and pickle under its name in a public module, so that its file can move.
 
     The public module must be loaded whenever the class is; otherwise cloudpickle sends the class by value. A side
     effect of this decorator is that `inspect.getsource` finds the methods of the class, but not the class itself. So do
     not use it on a class whose instances are never stored, such as `Pool`.
     """
 
-    def publish(kind: _Class) -> _Class:
-        from typing import ForwardRef  # since Python 3.14, this loads the `ast` module
-
-        # Bind string annotations to the module that defines the class. Otherwise `typing.get_type_hints`
-        # would look up their names in the public module.
-        annotations = kind.__annotations__
-        for name, hint in annotations.items():
-            text = hint.__forward_arg__ if isinstance(hint, ForwardRef) else hint
-            if isinstance(text, str):
-                annotations[name] = ForwardRef(text, module=kind.__module__, is_class=True)
-        kind.__module__ = module
-        return kind
+    def publish(thing: _Named) -> _Named:
+        if isinstance(thing, type):
+            _bind_annotations(thing)
+        thing.__module__ = module
+        return thing
 
     return publish
+
+
+def _bind_annotations(kind: type) -> None:
+    """Bind string annotations to the class's own module, or `typing.get_type_hints` would search the public one."""
+    from typing import ForwardRef  # since Python 3.14, this loads the `ast` module
+
+    annotations = kind.__annotations__
+    for name, hint in annotations.items():
+        text = hint.__forward_arg__ if isinstance(hint, ForwardRef) else hint
+        if isinstance(text, str):
+            annotations[name] = ForwardRef(text, module=kind.__module__, is_class=True)
 
 
 def publish_classes(package: str) -> None:

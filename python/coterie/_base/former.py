@@ -8,17 +8,24 @@ from importlib.machinery import ModuleSpec
 from operator import attrgetter
 from types import ModuleType
 
+_TWINS = {"asynchronous": "async", "synchronous": "sync"}
+_CACHE_NAMES = "_Cache _Cache.close _Cache.delete _Cache.invalidate _Cache.invalidate_method"
+
 # The private names in pickles of handles and rings that have moved, and the module that defines them now. They still
 # pickle under the path on the left, which the previous release reads during an upgrade. That module calls
 # `keep_pickled_paths` at its end.
 # All modules in this file are relative to `coterie`.
 PICKLED_PATHS = {
     "_cluster.connect.jobs:JobStore TaskSpec _Space": "tasks._store",
-    "_cluster.recipes.asynchronous.mirrors:Source": "_cluster.recipes.following.asynchronous.followers",
-    "_cluster.recipes.asynchronous.objects:_unpickled": "_cluster.recipes.objects.asynchronous.objects",
+    "_cluster.recipes.asynchronous.mirrors:Source": "_cluster.recipes.followers_async",
+    "_cluster.recipes.asynchronous.objects:_unpickled": "_cluster.recipes.objects.objects_async",
+    **{
+        f"_cluster.recipes.caches.{twin}.caches:{_CACHE_NAMES}": f"_cluster.recipes.caches.caches_{suffix}"
+        for twin, suffix in _TWINS.items()
+    },
     "_cluster.recipes.results:Method": "_cluster.recipes.caches.results",
-    "_cluster.recipes.synchronous.mirrors:Source": "_cluster.recipes.following.synchronous.followers",
-    "_cluster.recipes.synchronous.objects:_unpickled": "_cluster.recipes.objects.synchronous.objects",
+    "_cluster.recipes.synchronous.mirrors:Source": "_cluster.recipes.followers_sync",
+    "_cluster.recipes.synchronous.objects:_unpickled": "_cluster.recipes.objects.objects_sync",
     "ring:_restore": "ring._ring",
 }
 
@@ -37,29 +44,33 @@ def _recipes(*modules: str) -> tuple[str, ...]:
 _MOVED_MODULES = {
     "_client.asynchronous": ("aio",),
     "_client": ("client", ""),
-    **_moved("_cluster.recipes", "_cluster.recipes.barriers", "arrivals"),
     **_moved("_cluster.recipes", "_cluster.recipes.caches", "results"),
-    **_moved("_cluster.recipes", "_cluster.recipes.following", "copies"),
     **_moved("_cluster.recipes", "_cluster.recipes.objects", "attributes fingerprints imports methods"),
     **_moved("_cluster.recipes", "_cluster.recipes.objects", "object_copies plain proxies records"),
     **_moved("_cluster.recipes", "_cluster.recipes.pickling", "pickles shapes"),
     **_moved("_cluster.recipes", "_cluster.recipes.queues", "backlog"),
-    **_moved("_cluster.recipes", "_cluster.recipes.services", "rosters"),
     **_moved("_cluster.recipes", "_cluster.recipes.transactions", "commit databases parts"),
     **{
         f"_cluster.recipes.{twin}.{name}": _recipes(*modules)
-        for twin in ("asynchronous", "synchronous")
+        for twin, suffix in _TWINS.items()
         for name, modules in {
-            "barriers": [f"barriers.{twin}.barriers"],
-            "caches": [f"caches.{twin}.caches", "caches.results"],
-            "calls": [f"objects.{twin}.calls"],
-            "choosers": [f"queues.{twin}.choosers"],
-            "databases": [f"transactions.{twin}.databases"],
-            "drivers": [f"transactions.{twin}.drivers"],
-            "mirrors": [f"following.{twin}.followers", f"mirrors.{twin}.mirrors"],
-            "objects": [f"objects.{twin}.objects"],
-            "queues": [f"queues.{twin}.queues", f"queues.{twin}.consumers"],
-            "services": [f"services.{twin}.services"],
+            "barriers": [f"barriers_{suffix}"],
+            "caches": [f"caches.caches_{suffix}", "caches.results"],
+            "calls": [f"objects.calls_{suffix}"],
+            "choosers": [f"queues.choosers_{suffix}"],
+            "databases": [f"transactions.databases_{suffix}"],
+            "drivers": [f"transactions.drivers_{suffix}"],
+            "mirrors": [f"followers_{suffix}", f"mirrors_{suffix}"],
+            "objects": [f"objects.objects_{suffix}"],
+            "queues": [f"queues.queues_{suffix}", f"queues.consumers_{suffix}"],
+            "services": [f"services_{suffix}"],
+        }.items()
+    },
+    **{
+        f"_cluster.{package}.{twin}": (f"_cluster.{package}.{module}_{suffix}",)
+        for twin, suffix in _TWINS.items()
+        for package, module in {
+            "connect": "client", "recipes.caches": "caches", "recipes.transactions": "databases"
         }.items()
     },
     "_cluster.recipes.logs": _recipes(

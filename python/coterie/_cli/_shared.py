@@ -17,7 +17,7 @@ from typing import Any
 from coterie._base.system import console
 from coterie._cluster.connect.directories import LocalDirectory
 from coterie._cluster.connect.environment import completed, variable
-from coterie._cluster.connect.synchronous import connect
+from coterie._cluster.connect.interface_sync import connect
 from coterie._cluster.member.dialer import Dialer
 from coterie.exceptions import AuthError, ConfigError, UnavailableError
 

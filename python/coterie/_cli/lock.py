@@ -9,7 +9,7 @@ from functools import partial
 from coterie._base.system import supervision
 from coterie._cli._shared import Parser, complain, positive, with_variables
 from coterie._cli.keys import client_of
-from coterie._cluster.client.synchronous.locks import Lock, was_unavailable, why_unanswered
+from coterie._cluster.client.locks_sync import Lock, was_unavailable, why_unanswered
 from coterie.exceptions import ConfigError, CoterieError, LockLostError
 
 # The exit statuses: `_BUSY` if another client holds the lock or --wait has run out, and `_LOST` if the lock was lost.

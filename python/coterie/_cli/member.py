@@ -23,7 +23,7 @@ from coterie._cli._shared import (
     trust,
     whole_number,
 )
-from coterie._cluster.client.synchronous.contexts import context_of
+from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.connect.environment import secret_in
 from coterie._cluster.member import health, reports
 from coterie._cluster.member.member import Member, runtime_of

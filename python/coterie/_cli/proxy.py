@@ -29,8 +29,8 @@ from coterie._cli._shared import (
     trust,
     whole_number,
 )
-from coterie._cluster.client.synchronous.contexts import context_of
-from coterie._cluster.connect.synchronous import Service, connect
+from coterie._cluster.client.contexts_sync import context_of
+from coterie._cluster.connect.interface_sync import Service, connect
 from coterie.balance._balancer import follow, service_of
 from coterie.balance._policies import takes_weights
 from coterie.balance._proxy import backup_balancers, stop_accepting

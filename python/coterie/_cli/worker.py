@@ -14,7 +14,7 @@ from coterie._base.system import signals
 from coterie._cli._shared import DEFAULT_URL, TRUST_OPTIONS, Parser, log_to_stderr, positive, whole_number
 from coterie._cli.keys import client_options
 from coterie._cluster.client.connections import connection_of
-from coterie._cluster.client.synchronous.contexts import context_of
+from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.connect.directories import LocalDirectory
 from coterie._cluster.connect.environment import variable
 from coterie._cluster.connect.following import connect_following, shared_client

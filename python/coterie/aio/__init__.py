@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from coterie._base.exports import import_on_use as _import_on_use
 
 if TYPE_CHECKING:
-    from coterie._cluster.connect.asynchronous import *
+    from coterie._cluster.connect.interface_async import *
     from coterie._cluster.member.awaitable import Member, embed
     from coterie._pool.asynchronous import Pool
     from coterie.aio._proxy import Proxy
@@ -53,7 +53,7 @@ __all__ = [
 # Import lazily, because a program that needs the pool may not need the client, and vice versa.
 __getattr__ = _import_on_use(
     __name__,
-    dict.fromkeys(__all__, "coterie._cluster.connect.asynchronous")
+    dict.fromkeys(__all__, "coterie._cluster.connect.interface_async")
     | dict.fromkeys(["Member", "embed"], "coterie._cluster.member.awaitable")
     | {"Proxy": "coterie.aio._proxy"}
     | {"Pool": "coterie._pool.asynchronous"},

@@ -16,11 +16,11 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from coterie._cluster.client.contexts_sync import Context
 from coterie._cluster.client.cores import OUTAGES, STEPS_MAX
-from coterie._cluster.client.synchronous.contexts import Context
 from coterie._cluster.client.values import Entry
 from coterie._cluster.recipes.caches.results import size_of
-from coterie._cluster.recipes.following.synchronous.followers import delete_each
+from coterie._cluster.recipes.followers_sync import delete_each
 from coterie.django._increments import Batch, batches, streaks
 from coterie.django._space import Space
 from coterie.exceptions import OverloadedError, QuotaError

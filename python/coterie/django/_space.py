@@ -6,13 +6,13 @@ import logging
 import time
 from collections.abc import Iterator
 
+from coterie._cluster.client.contexts_sync import Context
 from coterie._cluster.client.cores import STEPS_MAX
 from coterie._cluster.client.keys import keys_after, range_arguments
-from coterie._cluster.client.synchronous.contexts import Context
-from coterie._cluster.client.synchronous.keyvalue import KeyValue
+from coterie._cluster.client.keyvalue_sync import KeyValue
 from coterie._cluster.client.values import Entry
+from coterie._cluster.recipes.caches.caches_sync import measure
 from coterie._cluster.recipes.caches.results import DEFAULT_RESERVE, Budget, size_of
-from coterie._cluster.recipes.caches.synchronous.caches import measure
 from coterie.exceptions import QuotaError
 
 log = logging.getLogger("coterie.django")

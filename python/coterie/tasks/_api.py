@@ -17,11 +17,11 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, ParamSpec, Self, Typ
 
 from coterie._base import simulated
 from coterie._cluster.client.arguments import refused, seconds, text, wait_timeout, whole_number
-from coterie._cluster.client.synchronous.contexts import context_of
-from coterie._cluster.connect.synchronous import Client, WorkQueue
+from coterie._cluster.client.contexts_sync import context_of
+from coterie._cluster.connect.interface_sync import Client, WorkQueue
 from coterie._cluster.recipes.caches.results import DEFAULT_RESERVE
 from coterie._cluster.recipes.queues.backlog import StoredItem, checked_delay, unchanged
-from coterie._cluster.recipes.queues.synchronous.queues import producer_of
+from coterie._cluster.recipes.queues.queues_sync import producer_of
 from coterie._cluster.recipes.queues.tested import note_enqueued
 from coterie._serialization.settings.named import parse_selection
 from coterie.exceptions import ConfigError, QuotaError, TaskError

@@ -34,7 +34,7 @@ from django.utils.json import normalize_json
 
 from coterie._cluster.client.arguments import refused
 from coterie._cluster.connect.following import shared_client
-from coterie._cluster.connect.synchronous import Client
+from coterie._cluster.connect.interface_sync import Client
 from coterie._cluster.recipes.queues.backlog import Retries, StoredItem, checked_delay, described
 from coterie.exceptions import ConfigError
 from coterie.tasks import _django_holds as holds, _framework as framework

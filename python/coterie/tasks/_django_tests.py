@@ -10,7 +10,7 @@ from typing import Any
 from django.test.runner import DiscoverRunner, ParallelTestSuite, RemoteTestResult, RemoteTestRunner
 
 from coterie._cluster.connect.following import test_client
-from coterie._cluster.connect.synchronous import Client, connect
+from coterie._cluster.connect.interface_sync import Client, connect
 
 # A key, its value and its time to live.
 _Key = tuple[bytes, bytes, float]

@@ -7,8 +7,8 @@ from queue import Empty
 
 from coterie._base import simulated
 from coterie._cluster.client.connections import origin_of
-from coterie._cluster.client.synchronous.contexts import context_of
-from coterie._cluster.connect.synchronous import WorkItem
+from coterie._cluster.client.contexts_sync import context_of
+from coterie._cluster.connect.interface_sync import WorkItem
 from coterie._cluster.recipes.queues.backlog import StoredItem
 from coterie._cluster.recipes.queues.tested import enqueue_listeners
 from coterie._cluster.recipes.queues.workers import take_exactly

@@ -19,8 +19,8 @@ from typing import Any
 
 from coterie._base.system import refuse_on_windows, trees
 from coterie._cluster.client.connections import origin_of
-from coterie._cluster.client.synchronous.contexts import context_of
-from coterie._cluster.connect.synchronous import Client
+from coterie._cluster.client.contexts_sync import context_of
+from coterie._cluster.connect.interface_sync import Client
 from coterie._pool import forks
 from coterie._serialization import introspection, pickler, script
 from coterie._serialization.namespaces import WorkerNamespace

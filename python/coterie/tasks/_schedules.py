@@ -12,7 +12,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 from coterie._cluster.client.arguments import refused, text
 from coterie._cluster.client.cores import OUTAGES, Compare, Step
 from coterie._cluster.recipes.queues.backlog import StoredItem
-from coterie._cluster.recipes.queues.synchronous.queues import producer_of
+from coterie._cluster.recipes.queues.queues_sync import producer_of
 from coterie.exceptions import ConfigError, QuotaError
 from coterie.tasks._store import JobStore, TaskSpec
 

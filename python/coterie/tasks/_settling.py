@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from coterie._cluster.client.cores import OUTAGES, STEPS_MAX, Step
-from coterie._cluster.connect.synchronous import WorkItem
+from coterie._cluster.connect.interface_sync import WorkItem
 from coterie._cluster.recipes.queues.backlog import REQUEST_MAX, Return, StoredItem
 from coterie._cluster.recipes.queues.items import count_as_try, stored_item_of
 from coterie._cluster.recipes.queues.workers import finish_together

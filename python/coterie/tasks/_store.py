@@ -25,20 +25,20 @@ from typing import Any, Literal, NamedTuple
 from coterie._base import simulated
 from coterie._base.former import keep_pickled_paths
 from coterie._base.warning import warn_caller
+from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.client.cores import Compare, Step, TransactionReply
 from coterie._cluster.client.holds import checked_ttl
 from coterie._cluster.client.keys import prefix_of
 from coterie._cluster.client.rules import NO_RECORDS
-from coterie._cluster.client.synchronous.contexts import context_of
 from coterie._cluster.connect.directories import LocalDirectory
 from coterie._cluster.connect.environment import variable
 from coterie._cluster.connect.following import connect_following, test_client
-from coterie._cluster.connect.synchronous import Client, WorkQueue
+from coterie._cluster.connect.interface_sync import Client, WorkQueue
 from coterie._cluster.recipes.caches.results import DEFAULT_RESERVE, Budget, size_of
-from coterie._cluster.recipes.following.synchronous.followers import delete_each
+from coterie._cluster.recipes.followers_sync import delete_each
 from coterie._cluster.recipes.queues.backlog import Layout, StoredItem, unchanged
-from coterie._cluster.recipes.queues.synchronous.producers import Producer
-from coterie._cluster.recipes.queues.synchronous.queues import producer_of
+from coterie._cluster.recipes.queues.producers_sync import Producer
+from coterie._cluster.recipes.queues.queues_sync import producer_of
 from coterie._cluster.recipes.queues.tested import note_enqueued
 from coterie.exceptions import CompactedError, ConfigError, QuotaError, RequestError, StoppedError
 

@@ -15,10 +15,10 @@ from typing import Any, NamedTuple, cast
 
 from coterie._base.interrupts import Uninterrupted
 from coterie._base.system import signals, trees
+from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.client.cores import OUTAGES
-from coterie._cluster.client.synchronous.contexts import context_of
 from coterie._cluster.connect.following_cores import ClusterReplacedError
-from coterie._cluster.recipes.queues.synchronous.queues import consumer_of
+from coterie._cluster.recipes.queues.queues_sync import consumer_of
 from coterie._pool import cpus, forks
 from coterie.exceptions import ConfigError, CoterieError, StoppedError, TaskError
 from coterie.tasks._dispatching import Dispatcher, Supervision

@@ -19,7 +19,7 @@ from coterie.testing import _options
 from coterie.testing._options import Options
 
 if TYPE_CHECKING:
-    from coterie._cluster.connect.synchronous import Client
+    from coterie._cluster.connect.interface_sync import Client
     from coterie.raft import Node
     from coterie.sim import Process, World
 
@@ -83,7 +83,7 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 
 def _note_author(session: pytest.Session) -> None:
     """Attribute the latest writes to what is running."""
-    if session in _running and "coterie._cluster.connect.synchronous" in sys.modules:
+    if session in _running and "coterie._cluster.connect.interface_sync" in sys.modules:
         from coterie.testing._stores import note_author  # the extension is loaded by now
 
         note_author(_running[session][-1])
@@ -176,7 +176,7 @@ def coterie_tasks() -> Iterator[Client]:
     from coterie._cluster.connect.following import (
         test_client,  # the extension is loaded only when a test wants it
     )
-    from coterie._cluster.connect.synchronous import connect  # the same
+    from coterie._cluster.connect.interface_sync import connect  # the same
 
     with connect("memory:", timeout=60) as client:
         test_client.append(client)

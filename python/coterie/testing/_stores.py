@@ -10,7 +10,7 @@ import bisect
 import weakref
 from typing import Any
 
-from coterie._cluster.client.synchronous.keyvalue import KeyValue
+from coterie._cluster.client.keyvalue_sync import KeyValue
 from coterie._cluster.recipes.caches.results import origins
 from coterie.testing import _options
 

@@ -289,9 +289,11 @@ def test_the_limit_decides_how_many_blocks_are_in_use(length):
     assert x.compute(threads=8, memory_limit="2.5 MiB").tolist() == [1] * 8
 
 
-def test_a_block_of_unknown_length_that_exceeds_the_limit_still_runs():
+def test_a_block_of_unknown_length_is_held_to_the_memory_limit():
     x = da.ones(1 << 18, chunks=1 << 17).map_blocks(np.unique, chunks=((np.nan,) * 2,), meta=np.empty(0))
-    assert x.compute(memory_limit="64 KiB").tolist() == [1, 1]
+    with pytest.raises(MemoryError, match="memory limit"):
+        x.compute(memory_limit="64 KiB")
+    assert x.compute(memory_limit="8 MiB").tolist() == [1, 1]
 
 
 @pytest.mark.parametrize("minlength", [3, 10])

@@ -123,7 +123,7 @@ def test_on_commit_may_begin_the_next_transaction(client):
 
 
 def test_recovery_completes_a_commit_and_django_reconnects(client):
-    commit = "coterie._cluster.recipes.transactions.synchronous.drivers.Part.commit"
+    commit = "coterie._cluster.recipes.transactions.drivers_sync.Part.commit"
     with mock.patch(commit, side_effect=ConnectionError), pytest.raises(coterie.UnknownOutcomeError):
         sell(client, 1)
     parts = coterie.recover(client, connection, connections["other"])
@@ -144,7 +144,7 @@ def test_on_commit_is_skipped_unless_all_databases_confirm(client):
             raise ConnectionError
         real_commit(part)
 
-    commit = "coterie._cluster.recipes.transactions.synchronous.drivers.Part.commit"
+    commit = "coterie._cluster.recipes.transactions.drivers_sync.Part.commit"
     real_commit, first = pkgutil.resolve_name(commit), connection.connection
     with contextlib.ExitStack() as patches, pytest.raises(coterie.UnknownOutcomeError):
         sell(client, 1, break_the_other_database)

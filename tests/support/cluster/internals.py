@@ -10,11 +10,18 @@ from types import SimpleNamespace
 
 from coterie._cluster.operations import archive, archive_reader
 from coterie._cluster.operations.archive_files import Location
-from coterie._cluster.recipes.following.synchronous import followers
-from coterie._cluster.recipes.objects import encoding, histories, logs, records, replicas, snapshots
+from coterie._cluster.recipes import followers_sync as followers
+from coterie._cluster.recipes.objects import (
+    calls_sync as calls,
+    encoding,
+    histories,
+    logs,
+    records,
+    replicas,
+    snapshots,
+)
 from coterie._cluster.recipes.objects.errors import CannotFollowError
 from coterie._cluster.recipes.objects.fingerprints import fingerprint_of
-from coterie._cluster.recipes.objects.synchronous import calls
 from coterie._cluster.recipes.pickling.pickles import copy_of, dumps, loads, state_digest
 from coterie._cluster.recipes.pickling.shapes import ShapeError
 

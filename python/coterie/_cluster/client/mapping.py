@@ -6,15 +6,15 @@ from collections.abc import Iterable, Iterator, KeysView, Mapping, MutableMappin
 from typing import Any
 
 from coterie._base.exports import public
+from coterie._cluster.client import keyvalue_sync
 from coterie._cluster.client.keys import pairs_of
-from coterie._cluster.client.synchronous import keyvalue
 from coterie._cluster.client.values import Key, Value
 
 _MISSING = object()
 
 
 @public("coterie.client")
-class KeyValue(keyvalue.KeyValue):
+class KeyValue(keyvalue_sync.KeyValue):
     """The key-value store of a cluster, ordered by key: the attribute `kv` of `coterie.client.Client`.
 
     It is also a mutable mapping: ``dict(kv)`` and ``kv.pop("key")`` work. The mapping covers the whole store, so

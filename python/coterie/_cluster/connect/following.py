@@ -6,9 +6,9 @@ import dataclasses
 
 from coterie._base import simulated
 from coterie._cluster.connect import history_bounds
+from coterie._cluster.connect.client_sync import Client, open_client
 from coterie._cluster.connect.directories import LocalDirectory
 from coterie._cluster.connect.environment import DEFAULTS, variable
-from coterie._cluster.connect.synchronous.client import Client, open_client
 from coterie._cluster.connect.urls import origin_for
 
 #: The client of the fixture `coterie_tasks`. It replaces the client of every `Tasks` object and of Django's caches.

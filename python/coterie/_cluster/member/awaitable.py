@@ -13,10 +13,10 @@ from typing import Any, Self
 from coterie._base.awaitables import POLL_INTERVAL, in_thread
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import seconds
-from coterie._cluster.client.synchronous.contexts import context_of
-from coterie._cluster.client.synchronous.members import Members as BlockingMembers
+from coterie._cluster.client.contexts_sync import context_of
+from coterie._cluster.client.members_sync import Members as BlockingMembers
 from coterie._cluster.client.tasks import ClientCore
-from coterie._cluster.connect.asynchronous import Client, Members
+from coterie._cluster.connect.interface_async import Client, Members
 from coterie._cluster.member import member as blocking
 from coterie._cluster.member.embedded import Host, open_embedded
 from coterie.exceptions import StoppedError, UnavailableError

@@ -16,7 +16,7 @@ from coterie._base.system import at_fork, files, forks
 from coterie._cluster.client.arguments import address, directory_path, peer_addresses, refused
 from coterie._cluster.client.connections import Origin, connection_of, opening
 from coterie._cluster.connect.environment import DEFAULTS, completed, variable
-from coterie._cluster.connect.synchronous import Client
+from coterie._cluster.connect.interface_sync import Client
 from coterie._cluster.connect.urls import anchored, member_addresses
 from coterie._cluster.member.member import Member, runtime_of
 from coterie.exceptions import ConfigError, CoterieError

@@ -23,7 +23,7 @@ from coterie._cluster.client.arguments import (
     whole_number,
 )
 from coterie._cluster.connect.environment import secret_in
-from coterie._cluster.connect.synchronous import Client, Members
+from coterie._cluster.connect.interface_sync import Client, Members
 from coterie._cluster.connect.urls import member_addresses
 from coterie._cluster.member import defaults
 from coterie._cluster.member.dialer import Dialer

@@ -1,5 +1,13 @@
-"""The recipes, built from keys and locks. Each has a package; a counter is a shared object, and needs only a module.
+"""The recipes, built from keys and locks.
 
-`following` and `pickling` are what several recipes share. In each package, `asynchronous` has the code that waits,
-`synchronous` is generated from it, and the other modules serve both clients.
+A module that ends in `_async` has the code that waits, and its twin `_sync` is generated from it. The other modules
+serve both clients.
+
+- `barriers_async` and `arrivals`: processes that wait for each other.
+- `mirrors_async` and `mirror_views`: read-only local copies of the keys with a prefix.
+- `services_async` and `rosters`: the addresses of the processes that offer a service.
+- `objects`, `counters`, `caches`, `queues` and `transactions`.
+
+Most recipes are built on `followers_async` and `copies`: a local copy of some keys, which a watch keeps current.
+Shared objects and caches store their values with `pickling`.
 """

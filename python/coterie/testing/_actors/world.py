@@ -16,7 +16,7 @@ from coterie._base.exports import public
 from coterie._cluster.client.arguments import refused, seconds as checked_seconds
 from coterie._cluster.client.keys import encoded
 from coterie._cluster.client.values import Key
-from coterie._cluster.connect import asynchronous, synchronous
+from coterie._cluster.connect import interface_async, interface_sync
 from coterie.exceptions import ConfigError, InvariantViolated
 from coterie.sim._world import problem_of
 from coterie.testing._actors.replacements.clients import ClientProcess, own_client
@@ -34,7 +34,7 @@ from coterie.testing._actors.simulator.simulation import (
 )
 
 if TYPE_CHECKING:
-    from coterie._cluster.connect.synchronous import Client
+    from coterie._cluster.connect.interface_sync import Client
     from coterie.sim import Player
 
 # Seconds between the end of an actor and its restart.
@@ -262,7 +262,7 @@ class ActorWorld:
         # Whether the test is in `run` or `run_until`, which check the invariants in its own thread.
         self._is_running = False
         self.seed = simulation.seed
-        self.client: Client = synchronous.connect()
+        self.client: Client = interface_sync.connect()
 
     @property
     def now(self) -> float:
@@ -328,7 +328,7 @@ class ActorWorld:
 
     async def _await(self, function: Callable[..., Any], args: tuple[object, ...]) -> object:
         __tracebackhide__ = True
-        async with asynchronous.connect() as client:
+        async with interface_async.connect() as client:
             return await function(*(client if each is self.client else each for each in args))
 
     def run(self, seconds: float | None = None) -> None:

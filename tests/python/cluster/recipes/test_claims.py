@@ -21,10 +21,10 @@ import pytest
 import coterie
 import coterie.aio
 from coterie import _coterie
-from coterie._cluster.recipes.following import copies
+from coterie._cluster.recipes import copies
+from coterie._cluster.recipes.queues import choosers_sync as choosers, watches_sync as watches
 from coterie._cluster.recipes.queues.backlog import Backlog, Offer, StoredItem
 from coterie._cluster.recipes.queues.items import ItemState
-from coterie._cluster.recipes.queues.synchronous import choosers, watches
 from coterie.client import Client
 from support.waiting import eventually
 

@@ -10,7 +10,7 @@ import pytest
 
 import coterie
 from coterie._cluster.client.values import Entries, Entry, Event
-from coterie._cluster.recipes.following.copies import ReplaceableWatch
+from coterie._cluster.recipes.copies import ReplaceableWatch
 from coterie._cluster.recipes.objects import histories, records
 from coterie._cluster.recipes.objects.logs import CallLog, Effects
 from coterie._cluster.recipes.objects.outbox import Writer
@@ -18,7 +18,7 @@ from coterie._cluster.recipes.objects.records import Saved, Snapshot, latest_mig
 from coterie._cluster.recipes.objects.replicas import Replica
 from coterie._cluster.recipes.objects.snapshots import Progress
 from coterie._cluster.recipes.queues.backlog import Layout, Retries
-from coterie._cluster.recipes.services.rosters import Roster
+from coterie._cluster.recipes.rosters import Roster
 from coterie.balance import RoundRobin
 
 

@@ -23,9 +23,9 @@ import pytest
 import coterie
 import coterie.aio
 from coterie._cluster.recipes.objects import definitions, histories
-from coterie._cluster.recipes.queues.asynchronous.choosers import MemberChooser
-from coterie._cluster.recipes.queues.asynchronous.queues import WorkQueue
-from coterie._cluster.recipes.queues.asynchronous.watches import QueueWatch
+from coterie._cluster.recipes.queues.choosers_async import MemberChooser
+from coterie._cluster.recipes.queues.queues_async import WorkQueue
+from coterie._cluster.recipes.queues.watches_async import QueueWatch
 from support.cluster.quota import fill_store, make_room
 
 pytestmark = pytest.mark.ci

@@ -21,7 +21,7 @@ import pytest
 
 import coterie
 import coterie.aio
-from coterie._cluster.recipes.following.synchronous.followers import Follower
+from coterie._cluster.recipes.followers_sync import Follower
 from coterie._cluster.recipes.objects import histories
 from coterie.client import Client, reads
 from support.programs import read_program, run_python

@@ -21,10 +21,10 @@ import pytest
 
 import coterie
 import coterie.aio
-from coterie._cluster.recipes.following import copies
-from coterie._cluster.recipes.queues.asynchronous.consumers import QueueConsumer
+from coterie._cluster.recipes import copies
+from coterie._cluster.recipes.queues import leases_sync as leases
+from coterie._cluster.recipes.queues.consumers_async import QueueConsumer
 from coterie._cluster.recipes.queues.items import ItemState
-from coterie._cluster.recipes.queues.synchronous import leases
 from coterie.client import Client, WorkItem
 from support.programs import client_program
 from support.waiting import eventually

@@ -81,7 +81,7 @@ class Removals:
 def test_after_an_outage_a_living_server_stays_listed_and_a_dead_one_leaves(
     failure: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("coterie._cluster.recipes.services.rosters._REPRIEVE", 600)
+    monkeypatch.setattr("coterie._cluster.recipes.rosters._REPRIEVE", 600)
     with (
         coterie.Cluster(1, processes=True) as cluster,
         cluster.connect(timeout=30) as front,
@@ -175,7 +175,7 @@ def test_a_closed_service_leaves_no_threads_or_keys(client: Client) -> None:
 def test_a_balancer_keeps_its_last_backend_while_the_list_is_briefly_empty(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("coterie._cluster.recipes.services.rosters._REPRIEVE", 600)
+    monkeypatch.setattr("coterie._cluster.recipes.rosters._REPRIEVE", 600)
     web, worker = client.service("web", ttl=600), client.service("web", ttl=600)
     # On a busy machine, a slow read would pass for an outage.
     monkeypatch.setattr(web._follower, "probe", lambda asks, look=web._follower.probe: look(asks=False))
@@ -188,7 +188,7 @@ def test_a_balancer_keeps_its_last_backend_while_the_list_is_briefly_empty(
     assert Healthy(balancer).pick() == "a:80"
     worker.register("b:80")
     eventually(lambda: balancer.backends == ["b:80"])
-    monkeypatch.setattr("coterie._cluster.recipes.services.rosters._REPRIEVE", 0.05)
+    monkeypatch.setattr("coterie._cluster.recipes.rosters._REPRIEVE", 0.05)
     worker.unregister("b:80")
     eventually(lambda: not balancer.backends)
 
@@ -298,7 +298,7 @@ def test_a_function_that_fails_is_called_once_and_leaves_no_key(client: Client) 
 def test_a_cached_function_answers_in_an_outage_and_shares_again_after_it(
     mortal: coterie.Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("coterie._cluster.recipes.caches.synchronous.caches._LOCAL_RESULTS", 2)
+    monkeypatch.setattr("coterie._cluster.recipes.caches.caches_sync._LOCAL_RESULTS", 2)
     computed, before = [], followers()
     with mortal.connect(timeout=0.3) as client:
         double, closed = (
@@ -550,7 +550,7 @@ STEPS |= {"change": 4, "invalidate": 3, "delete_cache": 0.5, "compact": 2, "outa
 def test_random_calls_outages_and_compactions_agree_with_a_plain_model(
     mortal: coterie.Cluster, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("coterie._cluster.recipes.services.rosters._REPRIEVE", 600)
+    monkeypatch.setattr("coterie._cluster.recipes.rosters._REPRIEVE", 600)
     choose, before, shop = random.Random(seed), followers(), Shop(mortal)
     try:
         for step in choose.choices([*STEPS], [*STEPS.values()], k=70):

@@ -9,7 +9,7 @@ from urllib.parse import quote, unquote_to_bytes
 
 from coterie._cluster.client.holders import LEASES, LOCK_KINDS, QUEUES_PREFIX, lock_infos
 from coterie._cluster.client.keys import prefix_end
-from coterie._cluster.client.synchronous.keyvalue import KeyValue
+from coterie._cluster.client.keyvalue_sync import KeyValue
 from coterie._cluster.client.values import Entry
 from coterie.exceptions import AuthError
 

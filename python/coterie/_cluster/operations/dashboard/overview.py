@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
-from coterie._cluster.client.synchronous.keyvalue import KeyValue
+from coterie._cluster.client.keyvalue_sync import KeyValue
 from coterie._cluster.connect.urls import member_addresses
 from coterie._cluster.member.dialer import Dialer
 from coterie._cluster.operations.dashboard.contents import Contents, Row

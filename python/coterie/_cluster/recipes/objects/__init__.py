@@ -2,8 +2,8 @@
 
 From the program to the cluster:
 
-- `asynchronous.objects` and `proxies`: the public `SharedObject`, with the methods of the program's class.
-- `asynchronous.calls` and `object_copies`: all requests, waiting and locking.
+- `objects_async` and `proxies`: the public `SharedObject`, with the methods of the program's class.
+- `calls_async` and `object_copies`: all requests, waiting and locking.
 - `logs`: a `CallLog` follows the log's keys. Its parts are in `positions`, `outbox`, `snapshots` and `reads`.
 - `replicas`: a `Replica` applies calls to the state. Its parts are in `definitions`, `encoding`, `histories` and
   `migrations`.

@@ -9,7 +9,7 @@ from typing import Any
 
 from coterie._base.interrupts import Uninterrupted
 from coterie._cluster.client.values import Entries, Entry, Event
-from coterie._cluster.recipes.following.copies import AnyContext, LocalCopy
+from coterie._cluster.recipes.copies import AnyContext, LocalCopy
 from coterie._cluster.recipes.objects.errors import log as logger
 from coterie._cluster.recipes.objects.logs import CallLog
 from coterie._cluster.recipes.objects.methods import Arguments, Keywords

@@ -21,8 +21,8 @@ from coterie._cluster.recipes.pickling.pickles import IMMUTABLE
 from coterie.exceptions import ConfigError, StoppedError
 
 if TYPE_CHECKING:
-    from coterie._cluster.recipes.objects.asynchronous.calls import ObjectFollower
-    from coterie._cluster.recipes.objects.synchronous.calls import ObjectFollower as ThreadFollower
+    from coterie._cluster.recipes.objects.calls_async import ObjectFollower
+    from coterie._cluster.recipes.objects.calls_sync import ObjectFollower as ThreadFollower
 
     AnyFollower = ObjectFollower | ThreadFollower
 

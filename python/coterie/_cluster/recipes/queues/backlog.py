@@ -19,7 +19,7 @@ from coterie._cluster.client.arguments import refused, seconds, text, whole_numb
 from coterie._cluster.client.cores import Compare, OfferKind, Step
 from coterie._cluster.client.keys import prefix_of
 from coterie._cluster.client.values import Entries, Entry, Event, RawEntry, RawEvent, Value
-from coterie._cluster.recipes.following.copies import View
+from coterie._cluster.recipes.copies import View
 from coterie.exceptions import QuotaError, RequestError
 
 _Row = TypeVar("_Row", "StoredItem", tuple[float, bytes])

@@ -10,7 +10,7 @@ import weakref
 from collections.abc import Callable
 from typing import Protocol
 
-from coterie._cluster.recipes.following.copies import Uncopied
+from coterie._cluster.recipes.copies import Uncopied
 from coterie._cluster.recipes.queues.backlog import Retries, Return, StoredItem, described
 from coterie.exceptions import RequestError, StoppedError
 

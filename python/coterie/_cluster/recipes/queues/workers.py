@@ -10,9 +10,9 @@ from typing import Any, cast
 from coterie import _coterie
 from coterie._cluster.client.cores import Compare, Step
 from coterie._cluster.recipes.queues.backlog import Offer, StoredItem, unchanged
+from coterie._cluster.recipes.queues.consumers_sync import QueueConsumer
 from coterie._cluster.recipes.queues.items import mark_ended, stored_item_of
-from coterie._cluster.recipes.queues.synchronous.consumers import QueueConsumer
-from coterie._cluster.recipes.queues.synchronous.queues import WorkItem, WorkQueue, consumer_of
+from coterie._cluster.recipes.queues.queues_sync import WorkItem, WorkQueue, consumer_of
 from coterie.exceptions import OverloadedError, UnavailableError
 
 # The most requests for items that are sent together.

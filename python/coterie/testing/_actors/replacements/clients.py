@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 from coterie._base import simulated
 from coterie._cluster.client.connections import refuse_pickling
-from coterie._cluster.connect.synchronous import Client
+from coterie._cluster.connect.interface_sync import Client
 from coterie._cluster.connect.urls import SIMULATED
 from coterie.testing._actors.replacements.cores import SimulatedCore
 from coterie.testing._actors.simulator.outcomes import JobTry, is_assertion

@@ -7,7 +7,7 @@ import math
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
-from coterie._cluster.client.synchronous.keyvalue import KeyValue
+from coterie._cluster.client.keyvalue_sync import KeyValue
 from coterie.testing import _stores
 
 # From this number on, the `lease` of an entry stands for its deadline, and not for a lease of a process.

@@ -9,7 +9,7 @@ from importlib import import_module
 from operator import methodcaller
 from typing import Any, NamedTuple
 
-from coterie._cluster.recipes.following.asynchronous.followers import Source
+from coterie._cluster.recipes.followers_async import Source
 
 
 class Recipe(NamedTuple):
@@ -97,33 +97,33 @@ def _private(each: Any) -> Recipe:
     return Recipe(each._core, None)
 
 
-# By the modules and the names of the classes, in the version for threads.
+# By the names of the classes, which are the same in both clients. Their modules end in `_sync` or `_async`.
 _DESCRIBERS: dict[tuple[str, str], Callable[[Any], Recipe]] = {
-    ("client.synchronous.locks", "Lock"): _lock,
-    ("client.synchronous.locks", "RLock"): _rlock,
-    ("client.synchronous.locks", "Semaphore"): _semaphore,
-    ("client.synchronous.locks", "ReadLock"): _half_of_rwlock,
-    ("client.synchronous.locks", "WriteLock"): _half_of_rwlock,
-    ("client.synchronous.locks", "RWLock"): _rwlock,
-    ("client.synchronous.elections", "Election"): _election,
-    ("client.synchronous.leases", "KeyLease"): _private,
-    ("recipes.queues.synchronous.queues", "WorkQueue"): _queue,
-    ("recipes.barriers.synchronous.barriers", "ClusterBarrier"): _barrier,
-    ("recipes.mirrors.synchronous.mirrors", "Mirror"): _mirror,
-    ("recipes.services.synchronous.services", "Service"): _service,
-    ("recipes.objects.synchronous.objects", "SharedObject"): _shared_object,
+    ("client.locks", "Lock"): _lock,
+    ("client.locks", "RLock"): _rlock,
+    ("client.locks", "Semaphore"): _semaphore,
+    ("client.locks", "ReadLock"): _half_of_rwlock,
+    ("client.locks", "WriteLock"): _half_of_rwlock,
+    ("client.locks", "RWLock"): _rwlock,
+    ("client.elections", "Election"): _election,
+    ("client.leases", "KeyLease"): _private,
+    ("recipes.queues.queues", "WorkQueue"): _queue,
+    ("recipes.barriers", "ClusterBarrier"): _barrier,
+    ("recipes.mirrors", "Mirror"): _mirror,
+    ("recipes.services", "Service"): _service,
+    ("recipes.objects.objects", "SharedObject"): _shared_object,
 }
 
 
-def _classes(version: str) -> dict[type, Callable[[Any], Recipe]]:
+def _classes(suffix: str) -> dict[type, Callable[[Any], Recipe]]:
     return {
-        getattr(import_module(f"coterie._cluster.{module.replace('synchronous', version)}"), name): describe
+        getattr(import_module(f"coterie._cluster.{module}_{suffix}"), name): describe
         for (module, name), describe in _DESCRIBERS.items()
     }
 
 
-_CLASSES = _classes("synchronous") | _classes("asynchronous")
-_ASYNCHRONOUS = tuple(_classes("asynchronous"))
+_CLASSES = _classes("sync") | _classes("async")
+_ASYNCHRONOUS = tuple(_classes("async"))
 
 
 def describers() -> dict[type, Callable[[Any], Recipe]]:

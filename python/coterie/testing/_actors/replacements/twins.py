@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, NoReturn
 from coterie._base import simulated
 from coterie._base.inspection.objects import read_namespace
 from coterie._cluster.client.connections import Connection, open_connections
-from coterie._cluster.connect import asynchronous, synchronous
+from coterie._cluster.connect import interface_async, interface_sync
 from coterie._cluster.recipes.caches.results import origins
 from coterie.exceptions import ConfigError
 from coterie.testing._actors.replacements import recipes
@@ -40,7 +40,7 @@ _KEPT = frozenset(
         "__setattr__",
     }
 )
-_CLIENTS = synchronous.Client, asynchronous.Client
+_CLIENTS = interface_sync.Client, interface_async.Client
 
 
 class _StandIn(NamedTuple):
@@ -156,7 +156,7 @@ def adopt(recipe: Any, client: Any) -> Any:
 def _stand_in_for_recipe(
     recipe: object, opener: Callable[[Any], Any] | None, client: Any, owner: object
 ) -> None:
-    connect = asynchronous.connect if recipes.is_asynchronous(recipe) else synchronous.connect
+    connect = interface_async.connect if recipes.is_asynchronous(recipe) else interface_sync.connect
     if opener is None:
         stand_in(recipe, None, owner)
     else:
@@ -168,7 +168,7 @@ def _stand_in_for_client(client: Any) -> None:
     if client in origins:
         connect = origins[client][1]
     else:
-        module = synchronous if is_a(client, synchronous.Client) else asynchronous
+        module = interface_sync if is_a(client, interface_sync.Client) else interface_async
         connect = functools.partial(module.connect, timeout=vars(client)["_timeout"])
     reference = weakref.ref(client)
 

@@ -1,1 +1,0 @@
-"""Barriers: processes that wait for each other."""

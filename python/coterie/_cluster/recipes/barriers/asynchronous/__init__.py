@@ -1,1 +1,0 @@
-"""For event loops. `scripts/unasync.py` generates `synchronous` from this directory."""

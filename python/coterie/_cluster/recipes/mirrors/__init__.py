@@ -1,1 +1,0 @@
-"""Mirrors: read-only local copies of the keys with a prefix."""

@@ -1,0 +1,223 @@
+"""The public interface of shared objects. The module `calls` keeps their copies up to date."""
+
+from __future__ import annotations
+
+import contextlib
+import weakref
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Self, cast
+
+from coterie._base.exports import public
+from coterie._base.former import keep_pickled_paths
+from coterie._cluster.client.arguments import refused
+from coterie._cluster.client.connections import keep, opening
+from coterie._cluster.client.contexts_async import BaseClient, context_of
+from coterie._cluster.client.tasks import OPERATORS_WAIT
+from coterie._cluster.recipes.copies import at_fork
+from coterie._cluster.recipes.followers_async import Source
+from coterie._cluster.recipes.objects.calls_async import ObjectFollower
+from coterie._cluster.recipes.objects.errors import log
+from coterie._cluster.recipes.objects.methods import Arguments, Keywords, class_attribute
+from coterie._cluster.recipes.objects.proxies import Proxy, class_for
+from coterie._cluster.recipes.objects.replicas import Replica
+from coterie.exceptions import AuthError, StoppedError
+
+# The local copies of unpickled shared objects, kept so that later pool jobs can reuse them. The outer key is
+# the unpickled client, and the inner key is the object's `Source.token`.
+_reopened: weakref.WeakKeyDictionary[BaseClient, dict[bytes, ObjectFollower]] = weakref.WeakKeyDictionary()
+
+
+@public("coterie.aio")
+class SharedObject(Proxy):
+    """An object that several processes share. Created by `coterie.aio.Client.object`.
+
+    It has the methods and operators of its class. A call that changes the object takes effect in all
+    processes in the same order, and returns when it has taken effect in this process. A call that only reads
+    uses the local copy, which can be a few milliseconds behind. Each call is atomic. ``prices["tea"] += 1``
+    is two calls, so it can overwrite another process's change.
+
+    ``async with`` closes the object at the end of the block. So does `close()`, unless the object's class has
+    its own attribute with that name. The class's own ``__exit__`` is not called.
+
+    `copy.copy` and `copy.deepcopy` return a plain local object. To share the object with another process, pickle it.
+    "Shared objects" in :doc:`/objects` has the rules for methods and deployments.
+
+    Notes
+    -----
+    Results
+        A function that you read works on a copy, like any other value. A bound method in an attribute or a property
+        raises `ConfigError` if it changes that copy. A generator runs to its end within the call, and you get an
+        iterator over its items, or only its exception.
+    Arguments
+        A call is refused if its arguments cannot be unpickled. A shared object is passed as a copy of its contents.
+        Built-in containers refuse to store a counter; your own methods get an object with its current ``value``.
+        A copy of a counter keeps its value, and its ``add`` raises `TypeError`.
+    Sets
+        Methods of built-in classes, such as ``extend``, take a set in the caller's order. ``pop()`` on a shared set
+        scans it, and removes the smallest element, or else one on which all processes agree. Your own methods, and
+        the ``key`` of ``sort``, must not depend on the order of a set.
+    Unreadable values
+        If a process lacks the class of a value, it raises `StoppedError` as long as the object contains that value.
+        In a dict, only reading that entry fails. If a dict's values need a migration, only the calls that read them
+        fail; if its keys do, the whole dict stops. Other processes are not affected.
+    Exceptions
+        The caller's outcome counts. If a call raises an exception only in another process, that process loads the
+        caller's next snapshot. It waits for that snapshot after an `ImportError`, `MemoryError`, `NameError`,
+        `OSError` or `RecursionError`. After other exceptions, its copy can be wrong until the snapshot arrives.
+    Snapshots
+        The whole object is stored, and the copies are compared, after 256 calls, or less often for a large object.
+        That also happens when the stored calls exceed both 1 MB and twice the object's size. An instance of your own
+        class is also stored 0.1 seconds after a change, plus one second for each 250 kB of its size.
+    Changed classes
+        The order of fields and enum members, ``slots=True`` and the numbers from ``auto()`` do not matter. A class
+        with its own ``__setstate__`` or ``__reduce__`` follows the rules of pickle. A new attribute gets its value
+        after ``migrate`` has run; an attribute that a method has deleted stays deleted. The default of a new field
+        must be the same in all processes. If two stored keys become equal, the object raises `StoppedError`.
+    Migrations
+        ``migrate`` gets the object after all calls of the earlier version. Its result is stored, unless the store is
+        full or the process may only read. If the earlier version makes further calls, ``migrate`` is needed again.
+    Built-in classes
+        A new ``version`` of a dict or a list runs the old version's calls, and then migrates. But a call that compares
+        instances of your classes, as keys or in ``sort`` or ``remove``, counts as a call of your own code.
+
+    Examples
+    --------
+    >>> import asyncio
+    >>> import coterie.aio
+    >>> async def main():
+    ...     async with coterie.aio.connect("memory:") as client:
+    ...         prices = await client.object("prices", dict)
+    ...         await prices.update(tea=3, milk=1)
+    ...         print(await prices.pop("milk"), prices)
+    >>> asyncio.run(main())
+    1 <SharedObject 'prices': {'tea': 3}>
+    """
+
+    __slots__ = ("_opener", "_source")
+    _follower: ObjectFollower
+    _source: Source | None
+    #: Opens the same object on another client, as each process of a simulated test needs to.
+    _opener: Callable[[Any], Any]
+
+    def __new__(
+        cls, kind: type, follower: ObjectFollower | None, source: Source | None, *, reads_locally: bool
+    ) -> Self:
+        """Return an instance of the subclass for `kind`. Without a follower, it opens its copy at its first use."""
+        subclass = class_for(SharedObject, kind, reads_locally=reads_locally, operators_wait=OPERATORS_WAIT)
+        self: Self = object.__new__(subclass)
+        object.__setattr__(self, "_source", source)
+        if follower is None:
+            self._detach()
+        else:
+            self._attach(follower)
+        if source is not None:
+            at_fork(self, SharedObject._leave_parent, context_of(source.client).core)
+        return self
+
+    async def __aenter__(self) -> Self:
+        if not self._is_attached:
+            await self._reopen()
+        if class_attribute(self._kind, "__exit__") is not None:
+            message = "a with block closes a shared object, and does not call the `__exit__` of %s"
+            log.warning(message, self._kind.__name__)
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        follower = self._follower
+        if follower.lingers:  # other callers of `counter` may use the same copy
+            follower.linger.end()
+            return
+        try:
+            if follower.is_dirty():
+                with contextlib.suppress(AuthError):
+                    await follower.flush()
+        finally:
+            follower.stop(repr(follower.replica.name))
+
+    _close = __aexit__
+
+    def __reduce_ex__(self, protocol: object) -> str | tuple[object, ...]:
+        if self._source is None:
+            return self._follower.__reduce_ex__(protocol)  # raises TypeError
+        return _unpickled, (self._source, self._kind, self._reads_locally)
+
+    async def _reopen(self) -> ObjectFollower:
+        """Give this object a copy that has all changes so far. All objects from the same pickle share that copy."""
+        client, opener, token = cast("Source", self._source)
+        follower = _reopened.setdefault(client, {}).get(token)
+        if follower is not None:
+            try:
+                await follower.update()
+            # The copy was closed or deleted, or belongs to the parent process or to an earlier event loop.
+            except StoppedError:
+                follower = None
+        if follower is None:
+            opened: SharedObject = await opener(client)
+            follower = opened._follower
+            if token:  # counters have no token, because the client caches them itself
+                keep(_reopened[client], token, follower)
+        # If another caller has attached a copy meanwhile, keep that copy, because it has that caller's changes.
+        with opening[0]:
+            if not self._is_attached:
+                self._attach(follower)
+        return self._follower
+
+    async def _reopen_and_call(self, name: str, args: Arguments, named: Keywords) -> object:
+        await self._reopen()
+        return await self._call(name, *args, **named)
+
+
+if TYPE_CHECKING:
+
+    class SharedCounter(SharedObject):
+        """What type checkers see of a counter: a shared object with the methods of `counters.Tally`."""
+
+        @property
+        def value(self) -> int:
+            """The total in the local copy."""
+
+        async def add(self, number: int = 1) -> int:
+            """Add a number, and return the total."""
+
+        def __int__(self) -> int: ...
+        def __lt__(self, other: object) -> bool: ...
+        def __le__(self, other: object) -> bool: ...
+        def __gt__(self, other: object) -> bool: ...
+        def __ge__(self, other: object) -> bool: ...
+        def __eq__(self, other: object) -> bool: ...
+        def __hash__(self) -> int: ...
+
+else:
+    SharedCounter = SharedObject
+
+
+def _unpickled(source: Source, kind: type, reads_locally: bool) -> SharedObject:
+    # Do not send a request yet. If unpickling fails in a `multiprocessing` worker, the worker's job is lost.
+    return SharedObject(kind, None, source.if_portable(), reads_locally=reads_locally)
+
+
+def shared_object(follower: ObjectFollower, source: Source, *, reads_locally: bool = True) -> SharedObject:
+    """Return the public object for an open copy."""
+    shared = SharedObject(follower.replica.kind, follower, source.if_portable(), reads_locally=reads_locally)
+    object.__setattr__(shared, "_opener", source.opener)
+    return shared
+
+
+async def open_object(
+    source: Source, replica: Callable[[], Replica], *, linearizable: bool, replay: bool
+) -> SharedObject:
+    """Open a shared object; the first process that changes it creates it."""
+    context = context_of(source.client)
+    for name, value in {"linearizable": linearizable, "replay": replay}.items():
+        if not isinstance(value, bool):
+            raise refused(name, value, "True or False")
+    try:
+        follower = await ObjectFollower(context, "object", replica()).open()
+    except StoppedError:
+        if not replay:
+            raise
+        follower = await ObjectFollower(context, "object", replica()).open(replay=True)
+    return shared_object(follower, source, reads_locally=not linearizable)
+
+
+keep_pickled_paths(__name__)

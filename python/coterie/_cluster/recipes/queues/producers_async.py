@@ -1,0 +1,70 @@
+"""Adds items to a queue."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from coterie._cluster.client.arguments import check_not_applying
+from coterie._cluster.client.contexts_async import Context
+from coterie._cluster.client.cores import Compare, Step
+from coterie._cluster.client.leases_async import NO_LEASES
+from coterie._cluster.client.values import Value
+from coterie._cluster.recipes.queues.backlog import Layout, StoredItem
+from coterie._cluster.recipes.queues.watches_async import Consumers, announce
+from coterie.exceptions import RequestError
+
+
+def check_usable(context: Context) -> None:
+    """Raise an exception if the backend has no leases, or the caller is a method of a shared object."""
+    check_not_applying()
+    if not context.capabilities.has_leases:
+        raise RequestError(NO_LEASES)
+
+
+class Producer:
+    """Adds items to a queue, and tells the consumers in the same client at once."""
+
+    def __init__(self, context: Context, keys: Layout, siblings: Consumers) -> None:
+        self._context = context
+        self._kv = context.kv
+        self._keys = keys
+        self._siblings = siblings
+
+    def check_usable(self) -> None:
+        """Raise the exception that `put` would raise for any item."""
+        check_usable(self._context)
+
+    async def put(self, value: Value, priority: int = 0, delay: float = 0.0, key: str | None = None) -> bytes:
+        """Add an item and return its name. If an item with the same `key` is waiting, return that item's name."""
+        check_usable(self._context)
+        group = b"" if key is None else self._keys.group(key)
+        item = self._keys.new_item(value, priority, delay, group)
+        conditions: list[Compare] = []
+        while True:
+            if group:
+                others = await self._kv.range(group)
+                for other in map(StoredItem.of, others):
+                    if await self._is_waiting(other):
+                        return other.name
+                conditions = [("mod_revision", "<", group, True, others.revision + 1)]
+            if await self.add(conditions, self._keys.addition(item)):
+                return item.name
+
+    async def add(self, conditions: Sequence[Compare], steps: Sequence[Step]) -> bool:
+        """Run a transaction that adds an item, and return whether its conditions held."""
+        succeeded, _, revision = await self._context.core.transaction(
+            conditions, steps, [], self._context.timeout
+        )
+        if succeeded:
+            announce(self._siblings, revision)
+        return succeeded
+
+    async def _is_waiting(self, item: StoredItem) -> bool:
+        """Return whether an item is waiting for its next try: no consumer holds it, or its consumer is gone."""
+        if not item.consumer:
+            return True
+        if not item.has_tries_left() or await self._kv.entry(self._keys.consumer(item.consumer)) is not None:
+            return False
+        # Read the item again, because its consumer may have finished it before leaving.
+        entry = await self._kv.entry(item.key)
+        return entry is not None and entry.mod_revision == item.revision

@@ -1,1 +1,0 @@
-"""Service discovery: the addresses of the processes that offer a service."""
