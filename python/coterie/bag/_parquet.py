@@ -14,8 +14,8 @@ from urllib.parse import unquote
 
 from coterie._base.contexts import contextmanager
 from coterie.bag._compression import decompressed, without_ending
+from coterie.bag._drafts import draft_of
 from coterie.bag._storage import Options, opened
-from coterie.bag._writing import draft_of
 
 if TYPE_CHECKING:
     from pyarrow import DataType, Schema

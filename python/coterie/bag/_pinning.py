@@ -11,6 +11,7 @@ from collections.abc import Iterable
 
 from coterie._base.versions import Version
 from coterie.bag._files import Text
+from coterie.bag._parquet import records
 from coterie.bag._storage import Options, PinnedOptions, is_remote, look_up_version
 from coterie.bag._tasks import Call, Expression, Piece, Task, call, once
 
@@ -64,10 +65,6 @@ class Pins:
 
 
 def _reads_parquet(node: Call) -> bool:
-    if type(node.args[0]) is not str:
-        return False
-    from coterie.bag._parquet import records  # its writers import the planner
-
     return node.function is records
 
 

@@ -8,17 +8,16 @@ import io
 import os
 import posixpath
 import re
-import shutil
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any
 
-from coterie._base.contexts import contextmanager
 from coterie._base.interrupts import Uninterrupted
 from coterie._base.system.paths import is_held_open, with_slashes
 from coterie._base.warning import warn_caller
 from coterie.bag._compression import compressing
+from coterie.bag._drafts import draft_directory, draft_of
 from coterie.bag._lazy import Item, compute
 from coterie.bag._running import Settings
 from coterie.bag._storage import DRAFTS, Disk, Options, Paths, absolute, locate
@@ -182,32 +181,6 @@ def _rename(draft: str, path: str, options: Options) -> None:
         system.mv(draft, inner)
 
 
-def _draft_directory(path: str) -> str:
-    # The directory is hidden, so that no pattern for the output files matches the drafts. It is next to the output
-    # file, so that renaming a draft is atomic.
-    return "{}/.{}.unfinished".format(*posixpath.split(path))
-
-
-@contextmanager
-def draft_of(path: str, options: Options) -> Iterator[tuple[IO[bytes], str]]:
-    """Open a draft for writing, and yield the file and its path within its file system."""
-    system, inner, *_ = locate(path, options)
-    directory = _draft_directory(inner)
-    # The name is random, because a cluster may compute a partition on two workers at once.
-    draft = f"{directory}/{os.urandom(8).hex()}"
-    try:
-        file = system.open(draft, "wb")
-    except FileNotFoundError:
-        system.makedirs(directory, exist_ok=True)
-        file = system.open(draft, "wb")
-    with file:
-        if type(system) is Disk:
-            # Copy the permissions before writing, as the file may be private. Some file systems have no permissions.
-            with contextlib.suppress(OSError):
-                shutil.copymode(inner, draft)
-        yield file, draft
-
-
 def draft_text(
     elements: Iterable[str | bytes],
     path: str,
@@ -245,5 +218,5 @@ def write(elements: Iterable[str | bytes], path: str, *settings: Any, name: str 
         _rename(draft_text(elements, path, *settings), path, options)
     finally:
         system, inner, *_ = locate(path, options)
-        _remove(system, _draft_directory(inner))
+        _remove(system, draft_directory(inner))
     return [name or path]
