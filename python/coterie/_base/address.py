@@ -1,16 +1,22 @@
-"""Parses the addresses of servers. No part of an address is silently ignored."""
+"""Parses the addresses of servers, and hides their passwords. No part of an address is silently ignored."""
 
 from __future__ import annotations
 
+import contextlib
+import ipaddress
 import re
 from typing import NamedTuple
-from urllib.parse import unquote
+from urllib.parse import unquote, urlsplit
 
 from coterie.exceptions import ConfigError
 
-_PARTS = re.compile(r"(?P<scheme>\w+)://(?P<authority>[^/?#]*)(?P<path>[^?#]*)(?P<more>.*)", re.DOTALL)
-# A host name, an IPv4 address or an IPv6 address in brackets, followed by an optional port.
-_HOST = re.compile(r"(?:\[[\da-fA-F:.%]+\]|[^\[\]:@\s]+)(?::(?P<port>\d+))?")
+# The value ends at the next option of a query (&), of ODBC (;) or of libpq (a space), unless it is quoted.
+_PASSWORD_OPTION = re.compile(
+    r"""((?:password|passwd|pwd)\s*=\s*)(?:'(?:\\.|[^'\\])*'|"[^"]*"|\{(?:}}|[^}])*})?.*?(?=[&;\s]\w+\s*=|\Z)""",
+    re.IGNORECASE | re.DOTALL,
+)
+# Addresses that name a directory or a store in memory. An @ in them is part of that name.
+_WITHOUT_USER = re.compile(r"""['"]?(?:(?:local|memory|file|shm):(?!//[^/])|\w+:///|[A-Za-z]:\\|/)""")
 
 
 class Address(NamedTuple):
@@ -32,27 +38,62 @@ class Address(NamedTuple):
 
         `port` is the default for servers whose address has no port.
         """
-        parts = _PARTS.fullmatch(url)
-        if parts is None:
+        scheme, has_scheme, rest = url.partition("://")
+        if not has_scheme or not scheme.isalnum():
             raise wrong_address(url, form, "it has no scheme")
+        # `urlsplit` cannot take the whole address, because it accepts only one server.
+        authority, path, more = re.split(r"\A([^/?#]*)([^?#]*)", rest)[1:]
         # Split at the last @, because the password may contain an @ too.
-        user, at, hosts = parts["authority"].rpartition("@")
+        user, at, hosts = authority.rpartition("@")
         servers = []
         for each in hosts.split(","):
-            host = _HOST.fullmatch(each)
-            if host is None or int(host["port"] or port) > 65_535:
-                raise wrong_address(url, form, f"{each!r} is not the address of a server")
-            servers.append(each if host["port"] else f"{each}:{port}")
+            try:
+                servers.append(join_host_port(*split_host_port(each, port)))
+            except ValueError:
+                raise wrong_address(url, form, f"{each!r} is not the address of a server") from None
         name, _, password = user.partition(":")
         credentials = (unquote(name), unquote(password)) if at else None
-        return cls(parts["scheme"], credentials, servers, parts["path"].rstrip("/"), parts["more"])
+        return cls(scheme, credentials, servers, path.rstrip("/"), more)
+
+
+def split_host_port(address: str, default_port: int | None = None) -> tuple[str, int]:
+    """Return the host, without brackets, and the port of ``host:port`` or ``[IPv6]:port``.
+
+    Raises `ValueError` for anything else, also for a missing port, unless there is a `default_port`.
+    """
+    with contextlib.suppress(ValueError):
+        parts = urlsplit(f"//{address}")
+        port = default_port if parts.port is None else parts.port
+        if parts.hostname and port is not None and not re.search(r"[@/?#\s]|:\Z", address):
+            # `hostname` is in lowercase, but members compare addresses as they are written.
+            is_bracketed = address.startswith("[")
+            host = address[is_bracketed:][: len(parts.hostname)]
+            if is_bracketed:
+                ipaddress.IPv6Address(host)
+            return host, port
+    raise ValueError(f"{without_password(address)!r} is not host:port")
+
+
+def join_host_port(host: str, port: int) -> str:
+    """Return ``host:port``, with an IPv6 address in brackets."""
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def without_password(text: str) -> str:
+    """Return an address, or text that may be one, with ``***`` for its credentials. It need not be well formed."""
+    text = _PASSWORD_OPTION.sub(r"\1***", text)
+    # Hide up to the last @, because a password may contain any character. A user name alone may be a token.
+    before, at, after = text.rpartition("@")
+    if _WITHOUT_USER.match(text) and "://" not in before.replace(":///", ""):
+        return text
+    start, separator, _ = before.partition("://" if "://" in before else ":")
+    return f"{start}{separator}***{at}{after}" if separator else text
 
 
 def wrong_address(url: str, form: str, why: str) -> ConfigError:
     """Return the exception for a malformed address. The message does not show the password."""
-    user, at, rest = url.partition("//")[2].rpartition("@")
     # A /, ? or # in the credentials ends the host part too early, so `why` might quote part of the password.
-    if at and re.search("[/?#]", user):
+    if re.search("[/?#]", url.partition("//")[2].rpartition("@")[0]):
         why = "in a name or a password, write / as %2F, ? as %3F and # as %23"
-    shown = f"{url.partition(':')[0]}://{'***@' if at else ''}{rest}"
-    return ConfigError(f"{shown!r} must have the form {form}: {why}")
+    why = _PASSWORD_OPTION.sub(r"\1***", why)  # it may quote the query
+    return ConfigError(f"{without_password(url)!r} must have the form {form}: {why}")
