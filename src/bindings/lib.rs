@@ -97,7 +97,7 @@ mod _coterie {
     #[pymodule_export]
     use super::verification::sim::{SimWorld, sim_swarm};
     #[pymodule_export]
-    use super::{container_memory_limit, provoke_panic, shared_file_system, version};
+    use super::{container_memory_limit, marked_encoding, provoke_panic, shared_file_system, version};
 
     // If this function took the module, the generated stub would allow any name.
     #[pymodule_init]
@@ -113,6 +113,13 @@ mod _coterie {
 #[pyfunction]
 fn container_memory_limit() -> Option<usize> {
     coterie_array::container_memory_limit()
+}
+
+/// Return the encoding that a byte-order mark at the start names: ``UTF-8``, ``UTF-16LE`` or ``UTF-16BE``.
+#[shielded]
+#[pyfunction]
+fn marked_encoding(start: &[u8]) -> Option<&'static str> {
+    encoding_rs::Encoding::for_bom(start).map(|(encoding, _)| encoding.name())
 }
 
 /// Panic, so that a test can check how a panic is reported.

@@ -15,6 +15,7 @@ use coterie_core::textbook::ledger::{
 use coterie_core::verification::sim::World;
 use coterie_macros::shielded;
 use coterie_net::system::locked;
+use data_encoding::HEXLOWER;
 use pyo3::prelude::*;
 use ring::digest;
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
@@ -57,17 +58,13 @@ pub(super) fn ledger_of(names: Vec<String>, seed: u64) -> LedgerKeys {
     ledger_keys(&names.into_iter().zip((1..).map(public)).collect::<Vec<_>>())
 }
 
-const DIGITS: &[u8; 16] = b"0123456789abcdef";
-
 fn hex(bytes: &[u8]) -> String {
-    let digit = |half: u8| char::from(DIGITS[usize::from(half)]);
-    bytes.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]).collect()
+    HEXLOWER.encode(bytes)
 }
 
 /// Parses the output of `hex`, and rejects any other text.
 fn unhex(text: &str) -> Option<Bytes> {
-    let half = |digit: &u8| DIGITS.iter().position(|it| it == digit).map(|at| at as u8);
-    text.as_bytes().chunks(2).map(|pair| Some(half(&pair[0])? << 4 | half(pair.get(1)?)?)).collect()
+    HEXLOWER.decode(text.as_bytes()).ok().map(Bytes::from)
 }
 
 /// Pairs of a member's id and its signature in hexadecimal.

@@ -16,7 +16,7 @@ _PASSWORD_OPTION = re.compile(
     re.IGNORECASE | re.DOTALL,
 )
 # Addresses that name a directory or a store in memory. An @ in them is part of that name.
-_WITHOUT_USER = re.compile(r"""['"]?(?:(?:local|memory|file|shm):(?!//[^/])|\w+:///|[A-Za-z]:\\|/)""")
+_WITHOUT_USER = re.compile(r"""['"]?(?:(?:local|memory|file|shm|unix):(?!//[^/])|\w+:///|[A-Za-z]:\\|/)""")
 
 
 class Address(NamedTuple):
@@ -61,17 +61,31 @@ def split_host_port(address: str, default_port: int | None = None) -> tuple[str,
 
     Raises `ValueError` for anything else, also for a missing port, unless there is a `default_port`.
     """
+    # Members may have an IPv6 address without brackets, which is unambiguous only if a port is required.
+    written = re.sub(r"\A([^\[]*:.*):", r"[\1]:", address) if default_port is None else address
     with contextlib.suppress(ValueError):
-        parts = urlsplit(f"//{address}")
+        parts = urlsplit(f"//{written}")
         port = default_port if parts.port is None else parts.port
         if parts.hostname and port is not None and not re.search(r"[@/?#\s]|:\Z", address):
             # `hostname` is in lowercase, but members compare addresses as they are written.
-            is_bracketed = address.startswith("[")
-            host = address[is_bracketed:][: len(parts.hostname)]
+            is_bracketed = written.startswith("[")
+            host = written[is_bracketed:][: len(parts.hostname)]
             if is_bracketed:
                 ipaddress.IPv6Address(host)
             return host, port
     raise ValueError(f"{without_password(address)!r} is not host:port")
+
+
+def split_listener(address: str) -> tuple[str, int]:
+    """Return the host and the port at which to listen. ``:port`` conventionally means all interfaces."""
+    return split_host_port(re.sub(r"\A(?=:\d+\Z)", "0.0.0.0", address))  # noqa: S104 - see above
+
+
+def split_origin(origin: str, default_port: int | None = None) -> tuple[str | None, str, int]:
+    """Return the scheme, if any, the host and the port of ``[http[s]://]host:port[/]``, as `split_host_port` does."""
+    scheme = next((each for each in ("http", "https") if origin.startswith(f"{each}://")), None)
+    address = origin.removeprefix(f"{scheme}://") if scheme else origin
+    return scheme, *split_host_port(address.removesuffix("/"), default_port)
 
 
 def join_host_port(host: str, port: int) -> str:
@@ -88,6 +102,13 @@ def without_password(text: str) -> str:
         return text
     start, separator, _ = before.partition("://" if "://" in before else ":")
     return f"{start}{separator}***{at}{after}" if separator else text
+
+
+def safe_repr(value: object) -> str:
+    """Return the `repr` of a value that may be or contain an address, without its password."""
+    if type(value) is list:
+        return f"[{', '.join(map(safe_repr, value))}]"
+    return repr(without_password(value)) if type(value) is str else without_password(repr(value))
 
 
 def wrong_address(url: str, form: str, why: str) -> ConfigError:

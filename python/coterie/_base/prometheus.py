@@ -14,6 +14,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Literal, NamedTuple
 from urllib.parse import parse_qs
 
+from coterie._base.address import join_host_port, split_listener
 from coterie._base.system.sockets import NEEDS_ADDRESS_REUSE
 from coterie._base.system.usage import own_usage
 from coterie.exceptions import ConfigError
@@ -75,7 +76,7 @@ class Server:
     """Serves ``/metrics`` and the health checks in a background thread."""
 
     def __init__(self, address: str, read: Callable[[], list[Metric]], probes: Probes) -> None:
-        host, _, port = address.rpartition(":")
+        host, port = split_listener(address)
 
         class HttpServer(ThreadingHTTPServer):
             address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
@@ -97,10 +98,10 @@ class Server:
                 """Log nothing: Prometheus asks every few seconds."""
 
         try:
-            self._server = HttpServer((host.strip("[]"), int(port)), Handler)
+            self._server = HttpServer((host, port), Handler)
         except OSError as error:
             raise ConfigError(f"metrics cannot be served at {address}: {error.strerror or error}") from None
-        self.url = f"http://{host}:{self._server.server_port}"
+        self.url = f"http://{join_host_port(host, self._server.server_port)}"
         self._thread = threading.Thread(
             target=self._server.serve_forever, name="coterie-metrics", daemon=True
         )
@@ -118,9 +119,12 @@ class Server:
 
 
 def has_port(address: str) -> bool:
-    """Return whether an address ends with a valid port."""
-    port = address.rpartition(":")[2]
-    return port.isdecimal() and int(port) <= 65_535
+    """Return whether an address is ``host:port`` or ``:port``."""
+    try:
+        split_listener(address)
+    except ValueError:
+        return False
+    return True
 
 
 def _answer(target: str, read: Callable[[], list[Metric]], probes: Probes) -> tuple[HTTPStatus, str, str]:

@@ -9,7 +9,10 @@ import random
 import re
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from datetime import UTC
 from typing import Any, TypeVar
+
+from coterie._base.address import safe_repr, without_password
 
 _T = TypeVar("_T")
 _log = logging.getLogger("coterie.remote")
@@ -61,10 +64,10 @@ def with_retries(
             failures += 1
             if failures > len(_pauses_after(error)):
                 if failures > 1:
-                    error.add_note(f"Reading {name} failed {failures} times.")
+                    error.add_note(f"Reading {without_password(name)} failed {failures} times.")
                     setattr(error, _RETRIED, True)
                 raise
-            _log.info("reading %s again after %r", name, error)
+            _log.info("reading %s again after %s", without_password(name), safe_repr(error))
             pause = _choose_pause(error, failures, paused)
         time.sleep(max(pause - waited, 0))
         paused += pause
@@ -81,7 +84,7 @@ def _choose_pause(error: BaseException, failures: int, paused: float) -> float:
 
 def _retry_after(error: BaseException) -> float:
     """Return the seconds that the Retry-After header behind an error asks for; 0 if there is no valid one."""
-    from email.utils import mktime_tz, parsedate_tz  # it loads slowly
+    from email.utils import parsedate_to_datetime  # it loads slowly
 
     for cause in _causes(error):
         headers = _metadata_of(cause).get("HTTPHeaders", getattr(cause, "headers", None))
@@ -89,8 +92,9 @@ def _retry_after(error: BaseException) -> float:
         if re.fullmatch(r"\d+(\.\d*)?", value):
             return float(value)
         with contextlib.suppress(ValueError, OverflowError):
-            if (date := parsedate_tz(value)) is not None:
-                return max(mktime_tz(date) - time.time(), 0)
+            # Dates in HTTP are in UTC, even in the format that names no zone.
+            date = parsedate_to_datetime(value)
+            return max(date.replace(tzinfo=date.tzinfo or UTC).timestamp() - time.time(), 0)
     return 0
 
 
@@ -103,7 +107,7 @@ async def read_s3_body(body: Any, name: str) -> bytes:
             data: bytes = await body.read()
     except botocore.exceptions.HTTPClientError as error:
         # s3fs has retried the request if it raises this class, but nothing has retried the body.
-        raise ConnectionError(f"the download of {name} was interrupted: {error}") from None
+        raise ConnectionError(f"the download of {without_password(name)} was interrupted: {error}") from None
     return data
 
 

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable
 from html import escape
+
+from coterie._base.address import without_password
 
 #: The most nodes that a table lists one by one.
 ROWS_MAX = 20
 
 _LABEL_MAX = 80
-_PASSWORD = re.compile(r"(://[^:/@\s]*:)[^/\s]+@")
 
 
 def table(caption: str, titles: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
@@ -23,7 +23,7 @@ def table(caption: str, titles: Iterable[str], rows: Iterable[Iterable[str]]) ->
 
 def label(text: str) -> str:
     """Return a user's text as HTML for a cell: shortened, and without a URL's password, since notebooks are shared."""
-    text = _PASSWORD.sub(r"\1***@", text)
+    text = without_password(text)
     if len(text) > _LABEL_MAX:
         # Names often differ only at their end.
         text = f"{text[: _LABEL_MAX // 2]}…{text[-_LABEL_MAX // 2 :]}"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from typing import SupportsFloat, SupportsIndex, TypeAlias, TypeVar
 
+from coterie._base.address import safe_repr
 from coterie.exceptions import ConfigError
 
 # The range covers any practical weight, yet is narrow enough that sums and ratios of weights stay accurate as floats.
@@ -43,7 +44,7 @@ def checked_weight(item: object, weight: SupportsFloat) -> float:
     shown = repr(weight)
     shown = shown if len(shown) <= 40 else f"{shown[:37]}..."
     raise ConfigError(
-        f"the weight of {item!r} is {shown}; it must be a number from {WEIGHT_MIN:g} to {WEIGHT_MAX:g}"
+        f"the weight of {safe_repr(item)} is {shown}; it must be a number from {WEIGHT_MIN:g} to {WEIGHT_MAX:g}"
     )
 
 

@@ -6,6 +6,8 @@ import re
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from coterie._base.address import without_password
+
 # The headers, and the fields of fsspec's descriptions, that change when a file is replaced. The most exact come first.
 _TAGS = (
     "generation",
@@ -29,7 +31,9 @@ class Version(NamedTuple):
     def check(self, later: Version, name: str) -> None:
         """Raise OSError if a later response shows that the file has changed."""
         if any(None not in pair and pair[0] != pair[1] for pair in zip(self, later, strict=True)):
-            raise OSError(f"{name} has changed while it was being read: compute the result again")
+            raise OSError(
+                f"{without_password(name)} has changed while it was being read: compute the result again"
+            )
 
 
 def version_of(fields: Mapping[str, Any], size: int | None) -> Version:

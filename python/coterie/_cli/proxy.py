@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import codecs
 import contextlib
 import functools
 import logging
@@ -16,7 +15,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from coterie import balance
+from coterie._base.address import safe_repr, without_password
 from coterie._base.system import console, services, signals
+from coterie._base.text import decode_text
 from coterie._base.types import checked_weight
 from coterie._cli._shared import (
     TRUST_OPTIONS,
@@ -224,7 +225,8 @@ def _configured(args: argparse.Namespace) -> argparse.Namespace:
     """Return the options of the command line together with those of its file."""
     command = args.commands["proxy"]
     if args.config is not None:
-        config = re.sub(r"\\\r?\n", " ", _read_config(args.config))
+        text = decode_text(Path(args.config).read_bytes(), args.config)
+        config = re.sub(r"\\\r?\n", " ", text)
         words = [word for line in config.splitlines() for word in _words(line)]
         words += args.command_line  # last, so that the command line overrides the file
         args = command.parse_args(words, argparse.Namespace(command_line=args.command_line))
@@ -238,21 +240,12 @@ def _configured(args: argparse.Namespace) -> argparse.Namespace:
     return args
 
 
-def _read_config(path: str) -> str:
-    content = Path(path).read_bytes()
-    is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    try:
-        return content.decode("utf-16" if is_utf16 else "utf-8-sig")
-    except UnicodeError:
-        raise ConfigError(f"config: {path} is not a text in UTF-8") from None
-
-
 def _words(line: str) -> list[str]:
     """Split a line as a shell does, where only a word that starts with # begins a comment."""
     try:
         return console.split(re.sub(r"""('[^']*'|"(?:\\.|[^"\\])*")|(?<!\S)#.*""", r"\1", line))
     except ValueError as error:
-        raise ConfigError(f"config: {str(error).lower()} in the line {line!r}") from None
+        raise ConfigError(f"config: {str(error).lower()} in the line {safe_repr(line)}") from None
 
 
 class _Running:
@@ -348,7 +341,7 @@ class _Running:
         url = services[0]
         if len(services) > 1 or primaries:
             raise ConfigError(
-                f"{option}: the service {url[0]} cannot be combined with other backends, except backups"
+                f"{option}: the service {without_password(url[0])} cannot be combined with other backends, except backups"
             )
         if _PARAMETER.search(url[0]):
             raise ConfigError(
@@ -380,18 +373,20 @@ def _server(option: str, text: str) -> _Server:
     for word in words:
         if word != "backup" and not word.startswith("weight="):
             raise ConfigError(
-                f"{option}: {word!r} cannot follow {address}; a backend takes only weight=N and backup"
+                f"{option}: {safe_repr(word)} cannot follow {without_password(address)}; a backend takes only weight=N and backup"
             )
     if len(weights) > 1:
-        raise ConfigError(f"{option}: {address} has two weights; separate backends by commas")
+        raise ConfigError(
+            f"{option}: {without_password(address)} has two weights; separate backends by commas"
+        )
     try:
         weight = checked_weight(address, float(weights[0]) if weights else 1)
     except (ValueError, ConfigError):
         raise ConfigError(
-            f"{option}: the weight of {address} is {weights[0]!r}; it must be a positive number"
+            f"{option}: the weight of {without_password(address)} is {weights[0]!r}; it must be a positive number"
         ) from None
     if " " in address and not address.startswith("unix:"):
-        raise ConfigError(f"{option}: {text!r} is no address; separate backends by commas")
+        raise ConfigError(f"{option}: {safe_repr(text)} is no address; separate backends by commas")
     return _Server(address, weight, "backup" in words)
 
 
@@ -402,7 +397,7 @@ def _group(policy: str, servers: list[_Server], present: balance.Balancer[str] |
         # A reload must not fail for an address that is merely repeated.
         if address in weights and (present is None or weights[address] != weight):
             raise ConfigError(
-                f"backend {address!r} is already in this balancer; name it once, with its weight="
+                f"backend {safe_repr(address)} is already in this balancer; name it once, with its weight="
             )
         weights[address] = weight
     needs_other_policy = policy in _WEIGHTED_POLICIES and set(weights.values()) != {1}
@@ -415,7 +410,7 @@ def _group(policy: str, servers: list[_Server], present: balance.Balancer[str] |
 def _policy_name(text: str) -> str:
     if "weight" in text.lower():
         raise argparse.ArgumentTypeError(
-            f"invalid choice: {text!r}; all policies take weights, as in --policy round-robin --to 'HOST:PORT weight=5'"
+            f"invalid choice: {safe_repr(text)}; all policies take weights, as in --policy round-robin --to 'HOST:PORT weight=5'"
         )
     return text
 
@@ -428,7 +423,7 @@ def _route_option(word: str) -> tuple[str, object]:
     option, _, value = word.partition("=")
     if (name := option.replace("-", "_")) not in CHECK_SETTINGS:
         raise ConfigError(
-            f"routes: {word!r} is no option of a route, which has only those of the health check; "
+            f"routes: {safe_repr(word)} is no option of a route, which has only those of the health check; "
             "weight= and backup come right after their address"
         )
     if word == "check=none":

@@ -28,6 +28,7 @@ from dask import config, task_spec
 from distributed import Client
 from tblib.pickling_support import pickle_exception
 
+from coterie._base.address import safe_repr
 from coterie._base.borrowed import dask as borrowed_dask, distributed as borrowed_distributed
 from coterie._base.system import refuse_on_windows
 from coterie._distributed import dask_plugin, differences, modules
@@ -89,7 +90,7 @@ def connect(engine: Any, processes: int | None) -> Cluster:
     if is_client and not engine.asynchronous and engine.status == "connecting":
         raise UnavailableError("Dask's client has lost its scheduler: try again when it has reconnected")
     if is_client and (engine.asynchronous or engine.status != "running"):
-        raise ConfigError(f"the client must be open, and not asynchronous: {engine!r}")
+        raise ConfigError(f"the client must be open, and not asynchronous: {safe_repr(engine)}")
     address = getattr(engine, "scheduler_address", engine)
     name = engine.id if is_client else address.replace("dask://", "tcp://")
     cluster = named.get(name)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import weakref
 from typing import Any
 
-from coterie._base.address import Address, wrong_address
+from coterie._base.address import Address, safe_repr, wrong_address
 from coterie._base.warning import warn_caller
 from coterie._distributed import clusters
 from coterie._distributed.graph import Engine
@@ -47,7 +47,7 @@ def open_engine(engine: Any, processes: int | None = None) -> Engine:
             import ray  # noqa: F401 - the same
     except ImportError:
         package = "distributed" if kind == "dask" else "'ray[client]'"
-        raise ConfigError(f"engine={engine!r} needs {kind.title()}: pip install {package}") from None
+        raise ConfigError(f"engine={safe_repr(engine)} needs {kind.title()}: pip install {package}") from None
     with clusters.lock:
         if kind == "dask":
             from coterie._distributed import dask as dask_engine
@@ -63,7 +63,7 @@ def _checked(engine: object) -> tuple[str, str]:
     scheme, colon, address = engine.partition("://") if isinstance(engine, str) else ("", "", "")
     if scheme not in _SCHEMES or not (address or engine in ("dask", "ray")):
         raise ConfigError(
-            f"engine is {engine!r}; it must be 'dask', 'ray', an address that begins with dask://, tcp://, tls:// or "
+            f"engine is {safe_repr(engine)}; it must be 'dask', 'ray', an address that begins with dask://, tcp://, tls:// or "
             "ray://, a distributed.Client, or None for this machine"
         )
     kind, port = _SCHEMES[scheme]

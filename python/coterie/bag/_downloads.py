@@ -15,6 +15,7 @@ from collections.abc import Callable, Generator, Mapping
 from http import HTTPStatus
 from typing import IO, Any, NamedTuple
 
+from coterie._base.address import without_password
 from coterie._base.remote import read_s3_body, status_of, with_retries
 from coterie._base.versions import Version, size_in, version_of
 from coterie.bag._compression import decompressed, stream_of
@@ -128,7 +129,7 @@ class _Ranges(io.RawIOBase):
         self._data = part.data
         if not self._data:
             raise OSError(
-                f"{self._name} has {self._size} bytes, but its server sends none from byte {wanted.start} on"
+                f"{without_password(self._name)} has {self._size} bytes, but its server sends none from byte {wanted.start} on"
             )
 
 
@@ -201,7 +202,7 @@ class _WebFile:
     def part(self, wanted: range) -> _Part:
         """Request a range from a server that has sent one before."""
         if (part := self.first_part(wanted)) is None:
-            raise OSError(f"the server of {self._url} has stopped sending ranges")
+            raise OSError(f"the server of {without_password(self._url)} has stopped sending ranges")
         return part
 
     def chunks(self) -> Generator[bytes]:
@@ -267,7 +268,9 @@ class _WebFile:
             checksum = zlib.crc32(chunk, checksum)
             left -= len(chunk)
         if left or checksum != self._checksum:
-            raise OSError(f"{self._url} has changed while it was being read: compute the bag again")
+            raise OSError(
+                f"{without_password(self._url)} has changed while it was being read: compute the bag again"
+            )
 
 
 def _is_encoded(response: Any) -> bool:

@@ -12,8 +12,10 @@ import re
 from collections.abc import Callable, Iterable, Iterator
 from typing import IO, Any, NamedTuple
 
+from coterie._base.address import without_password
 from coterie._base.contexts import contextmanager
 from coterie._base.exports import import_on_use
+from coterie._base.text import encoding_of
 from coterie.bag._compression import decompressed, peeked
 from coterie.bag._downloads import FROM_START
 from coterie.bag._storage import Options, opened
@@ -22,19 +24,12 @@ from coterie.bag._tasks import here
 # Pickles written by release 0.3.0 expect `write` in this module.
 __getattr__ = import_on_use(__name__, {"write": "coterie.bag._writing"})
 
-# The magic numbers of binary formats that are often mistaken for text, each with advice for the error message.
+# The magic numbers of formats that could be mistaken for UTF-8 or UTF-16, each with advice for the error message.
 _FOREIGN = {
     rb"PK\x03\x04": "a zip archive or a spreadsheet: read the members of an archive with 'zip://*::ARCHIVE'",
     rb"(?s).{257}ustar(\x0000|  \x00)": "a tar archive: read its members with 'tar://*::ARCHIVE'",
     rb"PAR1\x15": "a Parquet file: use read_parquet",
-}
-# Maps each byte-order mark to its encoding. Longer marks come first.
-_MARKS = {
-    b"\xff\xfe\x00\x00": "utf-32",
-    b"\x00\x00\xfe\xff": "utf-32",
-    b"\xef\xbb\xbf": "utf-8-sig",
-    b"\xff\xfe": "utf-16",
-    b"\xfe\xff": "utf-16",
+    rb"\xff\xfe\0\0|\0\0\xfe\xff": "UTF-32: set encoding='utf-32'",
 }
 # How many bytes are read to detect the kind of a file.
 _HEAD = 512
@@ -60,6 +55,11 @@ class Text(NamedTuple):
 
     @property
     def shown(self) -> str:
+        """The path for messages."""
+        return without_password(self.given)
+
+    @property
+    def given(self) -> str:
         """The path as the caller knows it."""
         return self.name or self.path
 
@@ -129,22 +129,14 @@ def _is_cuttable(text: Text, file: IO[bytes]) -> bool:
 
 def _encoding(text: Text, start: bytes) -> str:
     """Return the encoding of a file that starts with these bytes."""
-    mark = next((name for mark, name in _MARKS.items() if start.startswith(mark)), None)
-    if text.encoding is None and mark is None and text.errors == "strict":
-        # Detect UTF-16 without a byte-order mark, because such a file may decode as UTF-8 without any error.
-        if b"\0" not in text.line_end and re.match(rb"([^\0]\0){4}|(\0[^\0]){4}", start):
-            order = "le" if start[0] else "be"
-            raise UnicodeError(
-                f"{text.shown} seems to be UTF-16 without a byte-order mark: set encoding='utf-16-{order}'"
-            )
-        for magic, advice in _FOREIGN.items():
-            if re.match(magic, start):
-                raise UnicodeError(f"{text.shown} is not a text file, but {advice}")
     if text.encoding is None:
-        return mark or "utf-8"
+        for magic, advice in _FOREIGN.items():
+            if text.errors == "strict" and re.match(magic, start):
+                raise UnicodeError(f"{text.shown} is not UTF-8 text, but {advice}")
+        return encoding_of(start)
     if codecs.lookup(text.encoding).name in ("utf-8", "utf-8-sig"):
         # Drop a byte-order mark only at the start of the file. A U+FEFF character at the start of a later part is kept.
-        return "utf-8-sig" if mark == "utf-8-sig" else "utf-8"
+        return "utf-8-sig" if encoding_of(start) == "utf-8-sig" else "utf-8"
     return text.encoding
 
 
@@ -167,7 +159,7 @@ def _lines(text: Text, open_file: IO[bytes] | None = None) -> Iterator[str | tup
             # `compress` advances `numbers` once per line, which is faster than counting in a loop.
             elements = itertools.compress(elements, numbers)
             try:
-                yield from ((line, text.shown) for line in elements) if text.with_path else elements
+                yield from ((line, text.given) for line in elements) if text.with_path else elements
             except UnicodeDecodeError as error:
                 # The decoder reads ahead, so the count of lines does not say where the wrong bytes are.
                 here.location = lambda: _broken(text, encoding)

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import IO, TYPE_CHECKING, Any
 from urllib.parse import unquote
 
+from coterie._base.address import without_password
 from coterie._base.contexts import contextmanager
 from coterie.bag._compression import decompressed, without_ending
 from coterie.bag._drafts import draft_of
@@ -82,7 +83,9 @@ def _parquet_file(file: IO[bytes], path: str) -> ParquetFile:
         # Parquet metadata is at the end of the file, so a file that is not seekable is read into memory.
         return arrow().parquet.ParquetFile(file if file.seekable() else io.BytesIO(file.read()))
     except ValueError as error:
-        raise type(error)(f"{path} is truncated, or is not a Parquet file: {error}") from None
+        raise type(error)(
+            f"{without_password(path)} is truncated, or is not a Parquet file: {error}"
+        ) from None
 
 
 def blocks(path: str, options: Options, length: int | None, size: int) -> list[slice]:
@@ -117,7 +120,9 @@ def records(
         for column in columns or ():
             # A name such as `a.b` refers to the field `b` of the column `a`.
             if column not in [*names, *constants] and column.split(".")[0] not in names:
-                raise ValueError(f"{path} has no column {column!r}, only {', '.join([*names, *constants])}")
+                raise ValueError(
+                    f"{without_password(path)} has no column {column!r}, only {', '.join([*names, *constants])}"
+                )
         if columns is not None:
             constants = {name: value for name, value in constants.items() if name in columns}
             counted = {name: values for name, values in counted.items() if name in columns}

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from operator import methodcaller
 from typing import Any
 
+from coterie._base.address import without_password
 from coterie._base.sizes import parse_bytes
 from coterie._base.warning import warn_caller
 from coterie.bag import _csv, _files, _parquet
@@ -51,7 +52,7 @@ def read_text(
         By default, the compression is detected from the first bytes of each file, regardless of its name.
         Before Python 3.14, zstd needs ``backports.zstd`` or ``zstandard``.
     encoding : str, optional
-        By default, the encoding that a byte-order mark indicates, or else UTF-8.
+        By default UTF-8, or UTF-16 if the file starts with its byte-order mark.
     errors : str
         How to handle bytes that cannot be decoded, as in `open`. An example is ``"replace"``.
     linedelimiter : str, optional
@@ -123,7 +124,7 @@ def _warn_of_uncut(files: list[File], first_blocks: list[_files.Text], size: int
     for file, block in zip(files, first_blocks, strict=True):
         if block.end is None and (file.size is None or file.size > size):
             warn_caller(
-                f"{file.name} cannot be cut into blocks, and is one partition: it is compressed, in an archive, in an encoding such as "
+                f"{without_password(file.name)} cannot be cut into blocks, and is one partition: it is compressed, in an archive, in an encoding such as "
                 "UTF-16, or on a server without range requests",
                 UserWarning,
             )

@@ -6,6 +6,7 @@ import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypedDict, Unpack
 
+from coterie._base.address import without_password
 from coterie._base.contexts import contextmanager
 from coterie._base.sizes import parse_bytes
 from coterie._base.warning import warn_caller
@@ -155,7 +156,10 @@ def _opened(engine: Any, processes: int | None) -> Engine | Pool:
             "workers on this machine with scheduler='processes'"
         )
     if processes is not None and "://" in engine:
-        warn_caller(f"all workers of {engine} are used: leave out the number of processes", UserWarning)
+        warn_caller(
+            f"all workers of {without_password(engine)} are used: leave out the number of processes",
+            UserWarning,
+        )
     if isinstance(engine, Pool):
         if (cluster := runtime_of(engine).backend.cluster) is None:
             return engine

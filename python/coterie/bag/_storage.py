@@ -17,8 +17,8 @@ import stat
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, NamedTuple
-from urllib.parse import unquote
 
+from coterie._base.address import safe_repr, without_password
 from coterie._base.contexts import contextmanager
 from coterie._base.remote import with_retries
 from coterie._base.system import files as local_files, paths as local_paths
@@ -126,11 +126,11 @@ def absolute(path: str) -> str:
         return path
     chain, mark, last = path.rpartition("::")
     if last.startswith(("file://", "local://")):
-        local = absolute(last.partition("://")[2])
-        # `Path.as_uri()` writes a space as `%20`, but a file name may also contain a literal `%20`.
-        quoted = re.match(r".*%[^/]*", local)
-        if quoted and not os.path.exists(quoted[0]) and os.path.exists(unquote(quoted[0])):
-            local = unquote(quoted[0]) + local[quoted.end() :]
+        local = absolute(local_paths.of_url(last.partition("://")[2].replace("%", "%25")))
+        # `Path.as_uri()` writes a space as `%20`. But fsspec takes `%20` literally, and Spark puts it into names.
+        if (quoted := re.match(r".*%[^/]*", local)) and not os.path.exists(quoted[0]):
+            decoded = local_paths.of_url(quoted[0])
+            local = decoded + local[quoted.end() :] if os.path.exists(decoded) else local
         return f"{chain}{mark}file://{local}"
     return chain + mark + absolute(last) if mark and "://" not in last and "://[" not in chain else path
 
@@ -248,7 +248,7 @@ def find(paths: Paths, options: Options = None, hidden: tuple[str, ...] = (".", 
     names = [os.fspath(path) for path in ([paths] if isinstance(paths, (str, os.PathLike)) else paths)]
     files = [file for name in names for file in _listed(name, options, hidden)]
     if not files:
-        raise ConfigError(f"no file matches {', '.join(map(repr, names))}")
+        raise ConfigError(f"no file matches {', '.join(map(safe_repr, names))}")
     return files
 
 
@@ -341,7 +341,7 @@ def _below(system: AbstractFileSystem, directory: str) -> dict[str, Info]:
         other, its_ending = copies.setdefault((parent, re.sub(r"(?<!\d)0+(?=\d)", "", name)), (path, ending))
         if its_ending != ending and entries[other]["type"] == entries[path]["type"]:
             raise ConfigError(
-                f"{other} and {path} seem to be the same data twice: remove one, or choose the files with a pattern"
+                f"{without_password(other)} and {without_password(path)} seem to be the same data twice: remove one, or choose the files with a pattern"
             )
     return entries
 

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from coterie._base.address import without_password
 from coterie._base.interrupts import Uninterrupted
 from coterie._base.system.paths import is_held_open, with_slashes
 from coterie._base.warning import warn_caller
@@ -68,7 +69,7 @@ class Output:
         if is_directory := "*" not in pattern:
             pattern = posixpath.join(pattern, f"*{ending}")
         if pattern.count("*") > 1:
-            raise ConfigError(f"{pattern!r} has more than one *")
+            raise ConfigError(f"{without_password(pattern)!r} has more than one *")
         if name_function is not None:
             return [pattern.replace("*", name_function(index)) for index in range(count)]
         # Leading zeros make the names sort in the order of the partitions.
@@ -83,12 +84,12 @@ class Output:
         old = sorted(name + slash + below for name in filter(self._numbered.fullmatch, others))
         if old := [name for name in old if not slash or system.exists(f"{inner}/{name}")]:
             raise ConfigError(
-                f"{directory}/{old[0]} is left from an earlier run ({len(old)} in total). Old files would be read with the new "
+                f"{without_password(directory)}/{old[0]} is left from an earlier run ({len(old)} in total). Old files would be read with the new "
                 "ones: remove them first"
             )
         if is_directory and (foreign := sorted(filter(_PARTS_OF_OTHERS.fullmatch, others))):
             warn_caller(
-                f"{directory} also has {foreign[0]}, which will be read together with the new files: remove the parts of "
+                f"{without_password(directory)} also has {foreign[0]}, which will be read together with the new files: remove the parts of "
                 "earlier output, or write to another directory",
                 UserWarning,
             )
@@ -129,7 +130,7 @@ def _writable(path: object) -> str:
     name: str = os.fspath(path)
     if re.match(r"https?://|\w+://[^[].*::", name):
         raise ConfigError(
-            f"bags cannot write to archives and web servers, such as {name}: write to a directory"
+            f"bags cannot write to archives and web servers, such as {without_password(name)}: write to a directory"
         )
     return name if "://" in name else with_slashes(os.path.expanduser(name))  # noqa: PTH111 - Path would normalize it
 
@@ -142,7 +143,7 @@ def _target(name: str) -> str:
     if Path(path).exists() and not Path(path).is_file():
         kind = IsADirectoryError if Path(path).is_dir() else OSError
         raise kind(
-            f"{name} is a directory or a device, and cannot be replaced by a file: choose another name"
+            f"{without_password(name)} is a directory or a device, and cannot be replaced by a file: choose another name"
         )
     return with_slashes(os.path.realpath(path)) if Path(path).is_symlink() else path
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
-import re
 from collections.abc import Callable, Iterable
 from typing import Generic, Self, TypeVar
 
+from coterie._base.address import safe_repr, split_origin
 from coterie._base.types import Key
 from coterie.balance._balancer import Balancer, Lease, checked_whole, layers, service_of
 from coterie.balance._layers import Healthy
@@ -18,7 +19,6 @@ _Request = TypeVar("_Request")
 
 _log = logging.getLogger("coterie.balance")
 
-_ADDRESS = re.compile(r"(?:(https?)://)?((?:\[[0-9a-fA-F:.]+\]|[^\s:/@?#\[\]]+)(?::(\d{1,5}))?)/?")
 # RFC 9110, section 9.2.2.
 _IDEMPOTENT = frozenset({"GET", "HEAD", "PUT", "DELETE", "OPTIONS", "TRACE"})
 # After these statuses, a retry on another backend may succeed. A 500 is more likely the request's fault.
@@ -134,7 +134,10 @@ class Attempts:
 
 
 def _parse(backend: object) -> tuple[str | None, str]:
-    parts = _ADDRESS.fullmatch(backend) if isinstance(backend, str) else None
-    if parts is None or int(parts[3] or 0) > 65535:
-        raise ConfigError(f"backend {backend!r} is no address: it must be host:port or https://host:port")
-    return parts[1], parts[2]
+    if isinstance(backend, str):
+        with contextlib.suppress(ValueError):
+            scheme, *_ = split_origin(backend, 80)
+            return scheme, backend.rpartition("://")[2].removesuffix("/")
+    raise ConfigError(
+        f"backend {safe_repr(backend)} is no address: it must be host:port or https://host:port"
+    )

@@ -25,6 +25,7 @@ from typing import (
 )
 
 from coterie import _coterie
+from coterie._base.address import safe_repr
 from coterie._base.subclassing import CONSTRUCTION_SLOTS, Call, Subclassable, constructor, overrides
 from coterie._base.system import at_fork
 from coterie._base.types import Key, Weights, checked_weight, weighed
@@ -216,7 +217,7 @@ class Lease(_coterie.Lease, Generic[Backend]):
             warnings.warn(f"{forgotten} was never closed", ResourceWarning, stacklevel=2, source=self)
 
     def __repr__(self) -> str:
-        return f"Lease({self.backend!r}{', closed' if self._closed else ''})"
+        return f"Lease({safe_repr(self.backend)}{', closed' if self._closed else ''})"
 
 
 class _SubclassLease(Lease[Backend]):
@@ -464,7 +465,7 @@ class Balancer(Subclassable, _coterie.Balancer, Generic[Backend]):
             The balancer has no :class:`Trusted` layer.
         """
         raise ConfigError(
-            f"the labels {sorted(labels)} of {backend!r} would have no effect: no layer of this balancer is a Trusted"
+            f"the labels {sorted(labels)} of {safe_repr(backend)} would have no effect: no layer of this balancer is a Trusted"
         )
 
     def stats(self) -> Stats[Backend]:
@@ -508,7 +509,7 @@ class Balancer(Subclassable, _coterie.Balancer, Generic[Backend]):
         number = checked_weight(backend, weight)
         if not self._weighted and number != 1:
             raise ConfigError(
-                f"{type(self).__name__} has no weights, so {backend!r} cannot have the weight {weight!r}"
+                f"{type(self).__name__} has no weights, so {safe_repr(backend)} cannot have the weight {weight!r}"
             )
         return number
 

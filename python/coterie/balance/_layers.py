@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from math import inf
 from typing import SupportsFloat
 
+from coterie._base.address import safe_repr
 from coterie._base.subclassing import built_attribute, constructor
 from coterie._base.types import Key
 from coterie.balance._balancer import (
@@ -264,7 +265,7 @@ def _check_below(layer: _Layer[Backend], below: object) -> None:
     if not isinstance(below, Balancer):
         name = type(layer).__name__
         raise TypeError(
-            f"{name} wraps a balancer, not {below!r}; pass one, as in {name}(RoundRobin(backends), ...)"
+            f"{name} wraps a balancer, not {safe_repr(below)}; pass one, as in {name}(RoundRobin(backends), ...)"
         )
 
 

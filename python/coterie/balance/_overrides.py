@@ -9,6 +9,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
 from coterie import _coterie
+from coterie._base.address import safe_repr
 from coterie._base.subclassing import Call
 from coterie._base.types import Key
 from coterie._base.warning import warn_caller
@@ -76,11 +77,11 @@ def call_pick(balancer: Balancer[Backend], key: Key | None, exclude: list[Backen
             counts = recorded_counts(balancer)
             if counts is None or counts[backend, 1] > counts[backend, -1]:
                 balancer._undo_pick(backend)  # noqa: SLF001 - shared within the package
-            problem = f"{title} has returned {backend!r}, which must not get this request"
+            problem = f"{title} has returned {safe_repr(backend)}, which must not get this request"
         elif backend in backends or backend in balancer.backends:
             return backend
         else:
-            problem = f"{title} has returned {backend!r}, which is not in service"
+            problem = f"{title} has returned {safe_repr(backend)}, which is not in service"
     warn_caller(
         f"{problem}, so the built-in policy chooses instead; define it as pick(self, key=None, *, exclude=None), "
         "and return one of self.backends that is not in exclude"

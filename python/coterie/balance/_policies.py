@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, SupportsFloat
 
 from coterie import _coterie
+from coterie._base.address import safe_repr
 from coterie._base.subclassing import built_attribute, constructor, overrides
 from coterie._base.types import Weights
 from coterie._base.warning import warn_caller
@@ -303,7 +304,7 @@ class Hashed(Balancer[Backend]):
     @constructor
     def __init__(self, ring: Ring[Backend], *, clock: Clock | None = None) -> None:
         if not isinstance(ring, _coterie.Ring):
-            raise TypeError(f"ring is {ring!r}; pass a ring, as in Hashed(ConsistentHash(backends))")
+            raise TypeError(f"ring is {safe_repr(ring)}; pass a ring, as in Hashed(ConsistentHash(backends))")
         if overrides(type(ring), "get"):
             warn_caller(
                 f"{type(ring).__name__} overrides get, which a Hashed balancer does not call; "
@@ -357,7 +358,7 @@ class Hashed(Balancer[Backend]):
         weighted = self._ring.laws.weights
         if not weighted and weight != 1:
             raise ConfigError(
-                f"{type(self._ring).__name__} has no weights, so {backend!r} cannot have the weight {weight!r}"
+                f"{type(self._ring).__name__} has no weights, so {safe_repr(backend)} cannot have the weight {weight!r}"
             )
         with self._changes:
             if weighted:
@@ -381,7 +382,7 @@ def check_policy(policy: object) -> None:
     if isinstance(policy, Balancer):
         name = type(policy).__name__
         raise TypeError(
-            f"policy is the balancer {policy!r}; pass its class, as in policy={name}, or a function of the nodes"
+            f"policy is the balancer {safe_repr(policy)}; pass its class, as in policy={name}, or a function of the nodes"
         )
     if policy is Healthy or policy is Trusted:
         raise TypeError(
@@ -397,7 +398,7 @@ def check_policy(policy: object) -> None:
     if not callable(policy) or policy is Balancer:
         names = ", ".join(name for name in __all__ if name != "Hashed")
         raise TypeError(
-            f"policy is {policy!r}; pass a class of coterie.balance, as in policy=coterie.balance.WeightedRoundRobin, "
+            f"policy is {safe_repr(policy)}; pass a class of coterie.balance, as in policy=coterie.balance.WeightedRoundRobin, "
             f"or a function that makes a balancer from the nodes. The classes are {names}"
         )
 

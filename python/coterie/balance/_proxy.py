@@ -7,7 +7,6 @@ import functools
 import ipaddress
 import math
 import os
-import re
 import socket
 import ssl
 import time
@@ -22,6 +21,7 @@ from coterie import _coterie
 
 # Importing this module installs hooks that keep a proxy's threads from holding locks during a fork.
 from coterie._base import fork_hooks  # noqa: F401 - see above
+from coterie._base.address import safe_repr, split_listener
 from coterie._base.exports import public
 from coterie._base.subclassing import (
     CONSTRUCTION_SLOTS,
@@ -609,15 +609,15 @@ def _networks(proxies: Iterable[str]) -> list[tuple[str, int]]:
 
 def _listener(listen: str, settings: _Settings) -> tuple[Ip, int, bool]:
     """Return the IP address and the port of a listener, and whether it is exempt from TLS."""
-    parts = re.fullmatch(r"(?:(https?)://)?\[?(.*?)\]?:([0-9]{1,5})", str(listen))
-    if parts is None or int(parts[3]) >= 1 << 16:
-        raise ConfigError(f"listen: {listen!r} must be host:port, such as 127.0.0.1:8000")
-    if parts[1] == "https" and settings.certificate is None:
+    scheme, _, address = str(listen).rpartition("://")
+    try:
+        host, port = split_listener(address if scheme in ("http", "https") else str(listen))
+    except ValueError:
+        raise ConfigError(f"listen: {safe_repr(listen)} must be host:port, such as 127.0.0.1:8000") from None
+    if scheme == "https" and settings.certificate is None:
         raise ConfigError(f"listen: {listen!r} needs a `certificate`")
-    host = parts[2] or "0.0.0.0"  # noqa: S104 - ":8000" conventionally means all interfaces
-    port = int(parts[3])
     try:
         ip = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][4][0]
     except OSError as error:
         raise ConfigError(f"listen: the host of {listen!r} is unknown ({error.strerror})") from None
-    return ipaddress.ip_address(ip), port, parts[1] == "http"
+    return ipaddress.ip_address(ip), port, scheme == "http"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import itertools
 import logging
@@ -11,6 +12,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Any, Literal, NamedTuple, TypeAlias
 
+from coterie._base.address import safe_repr, split_origin
 from coterie._base.exports import public
 from coterie._base.subclassing import overrides
 from coterie._base.system import refuse_on_windows
@@ -23,7 +25,6 @@ from coterie.ring import Maglev
 
 _log = logging.getLogger("coterie.proxy")
 
-_ADDRESS = re.compile(r"(https?://)?(\[[0-9a-fA-F:.%]+\]|[^\s:/@=\[\]]+):(\d{1,5})/?")
 _ROUTE = re.compile(
     r"((?:\*\.)?[\w-]+(?:\.[\w-]+)*|\[[0-9a-f:.]+\])?((?:/(?!\.\.?(?:/|$))[^/?#%*]+)*/?)", re.IGNORECASE
 )
@@ -122,10 +123,10 @@ def upstreams(
         parts = _ROUTE.fullmatch(route) if isinstance(route, str) and route else None
         if parts is None:
             raise ConfigError(
-                f"routes: {route!r} must be /prefix, host or host/prefix, without a port, a query, escapes or patterns"
+                f"routes: {safe_repr(route)} must be /prefix, host or host/prefix, without a port, a query, escapes or patterns"
             )
         if names.setdefault(((parts[1] or "").lower(), "" if parts[2] == "/" else parts[2]), route) != route:
-            raise ConfigError(f"routes: {route!r} means the same as an earlier route")
+            raise ConfigError(f"routes: {safe_repr(route)} means the same as an earlier route")
 
     def upstream(host: str, prefix: str, backends: Backends) -> Upstream:
         route = as_route(backends)
@@ -167,7 +168,7 @@ def _check(route: Route, defaults: Route) -> tuple[str, str | None, int | None, 
 def check_text(name: str, text: object, pattern: str, form: str) -> None:
     """Raise `ConfigError` unless a setting is None or matches a pattern."""
     if text is not None and not (isinstance(text, str) and re.fullmatch(pattern, text, re.ASCII)):
-        raise ConfigError(f"{name}: {text!r} must be {form}")
+        raise ConfigError(f"{name}: {safe_repr(text)} must be {form}")
 
 
 def check_count(name: str, count: object) -> None:
@@ -180,7 +181,7 @@ def _balancer(backends: Balancer[str] | Iterable[str], *, is_keyed: bool) -> Bal
     """Return a balancer that a proxy can use."""
     if isinstance(backends, str):
         raise ConfigError(
-            f"the backends {backends!r} are one text; put the address into a list, or pass a balancer such as RoundRobin(addresses)"
+            f"the backends {safe_repr(backends)} are one text; put the address into a list, or pass a balancer such as RoundRobin(addresses)"
         )
     if isinstance(backends, Balancer):
         balancer: Balancer[str] = backends
@@ -219,24 +220,30 @@ def hashed(backends: Iterable[str]) -> Balancer[str]:
 def checked_backend(backend: object) -> str:
     """Return a backend if it is an address that a proxy can use."""
     if isinstance(backend, str) and re.match(r"unix:\D", backend):
-        refuse_on_windows(f"the Unix socket {backend!r}", "let the backend listen at 127.0.0.1:PORT")
+        refuse_on_windows(f"the Unix socket {safe_repr(backend)}", "let the backend listen at 127.0.0.1:PORT")
     if isinstance(backend, str) and re.fullmatch(r"unix:\.{0,2}/[^\0]+", backend):
         return backend
-    parts = _ADDRESS.fullmatch(backend) if isinstance(backend, str) else None
-    if parts is None or not 0 < int(parts[3]) < 1 << 16:
-        raise ConfigError(
-            f"backend {backend!r} is no address: it must be host:port, https://host:port or unix:/path"
-        )
-    return str(backend)
+    # The compiled proxy needs brackets around an IPv6 address, which `split_origin` demands with a default port.
+    if isinstance(backend, str) and "=" not in backend:
+        with contextlib.suppress(ValueError):
+            if split_origin(backend, 0)[2]:
+                return backend
+    raise ConfigError(
+        f"backend {safe_repr(backend)} is no address: it must be host:port, https://host:port or unix:/path"
+    )
 
 
 def resolved(backends: Iterable[str], present: Container[str]) -> Iterator[tuple[str, list[Ip]]]:
     """Yield each backend with its IP addresses. A failed lookup is an error unless the backend is already `present`."""
     for backend in backends:
         try:
-            if parts := _ADDRESS.fullmatch(backend):
-                found = socket.getaddrinfo(parts[2].strip("[]").encode(), None, type=socket.SOCK_STREAM)
-                yield backend, [ip_address(address[0]) for *_, address in found]
+            _, host, _ = split_origin(backend)
+            found = socket.getaddrinfo(host.encode(), None, type=socket.SOCK_STREAM)
+            yield backend, [ip_address(address[0]) for *_, address in found]
+        except ValueError:
+            continue  # a Unix socket, or an invalid address from a service
         except OSError as error:
             if backend not in present:
-                raise ConfigError(f"the host of backend {backend!r} is unknown ({error.strerror})") from None
+                raise ConfigError(
+                    f"the host of backend {safe_repr(backend)} is unknown ({error.strerror})"
+                ) from None

@@ -7,16 +7,14 @@ import json
 import re
 from collections.abc import Callable, Iterator
 from datetime import datetime
-from decimal import Decimal
 
 from coterie.check._formats import COLUMNS, DEFAULTS, FIELDS, REQUIRED, Record
+from coterie.check._times import TimeParser
 from coterie.exceptions import ConfigError
 
 Parsers = dict[str, Callable[[str], object]]
 
 OUTCOMES = ("ok", "fail", "unknown")
-NUMBER = re.compile(r"[+-]?\d+(?:([.,])\d+)?(?:[eE][+-]?\d+)?")
-DATE = re.compile(r"(\d{1,2})\.(\d{1,2})\.(\d{4})(?:\s+(\d{1,2}:\d{2}(?::\d{2}(?:[.,]\d+)?)?))?")
 # Pandas writes 7 as 7.0 in an integer column that has missing values, and other programs write it as 7,0.
 WHOLE = re.compile(r"(-?(?:0|[1-9]\d*))(?:[.,]0+)?")
 # The words that databases and scripts write for a missing value.
@@ -29,7 +27,7 @@ FALSE = {"false", "falsch", "faux", "falso"}
 def read(text: str) -> Iterator[tuple[str, Record]]:
     """Yield each record of a table with its location. Unknown columns and rows above the header are ignored."""
     rows, columns = _table(text)
-    times = _Times()
+    times = TimeParser()
     parsers: Parsers = {"start": times.read, "end": times.read, "operation": str, "outcome": _outcome}
     for line, cells in rows:
         if not any(cell.strip() for cell in cells):
@@ -96,51 +94,3 @@ def _check_seconds(cell: str, record: Record) -> None:
         raise ValueError(
             f"{cell!r} equals the start time, because the seconds are missing; save the times with all their digits"
         )
-
-
-class _Times:
-    """Parses the times of one table, which must all use the same number format."""
-
-    def __init__(self) -> None:
-        # Maps each number format to the first cell that used it. The formats are "whole" (12), "decimal" (1,2)
-        # and "thousands" (1,200, which is ambiguous). The keys "," and "." map to the first cell with that mark.
-        self.seen: dict[str, str] = {}
-
-    def read(self, cell: str) -> Decimal | datetime:
-        if not (number := NUMBER.fullmatch(cell)):
-            return _date(cell)
-        # Use a `Decimal`, because a float would round a nanosecond timestamp, which could make operations overlap.
-        value = Decimal(cell.replace(",", "."))
-        # Spreadsheets save a long number as 1.7E+18, without its last digits.
-        if value and int(value.as_tuple().exponent) > 0:
-            raise ValueError(f"{cell!r} was rounded; save the times as numbers with all their digits")
-        may_be_thousands = re.fullmatch(r"[1-9]\d{0,2}[.,]\d{3}", cell)
-        forms = ["thousands" if may_be_thousands else "decimal", number[1]] if number[1] else ["whole"]
-        for form in forms:
-            self.seen.setdefault(form, cell)
-        if {",", "."} <= set(self.seen):
-            raise ValueError(f"{cell!r} has a different decimal mark from the times before it")
-        return value
-
-    def check(self) -> None:
-        """Raise an error if it is ambiguous whether "," or "." is a decimal mark or a thousands separator."""
-        if {"whole", "thousands"} <= set(self.seen) and "decimal" not in self.seen:
-            cell = self.seen["thousands"]
-            raise ConfigError(
-                f"the time {cell!r} may mean {cell[:-4] + cell[-3:]} or {cell[:-4]}.{cell[-3:]}; save the times without"
-                f" separators of thousands, and with the same number of decimals: {self.seen['whole']}{cell[-4]}000"
-            )
-
-
-def _date(cell: str) -> datetime:
-    written = cell
-    try:
-        if date := DATE.fullmatch(cell):
-            day, month, year, clock = date.groups(default="0:00")
-            hour, rest = clock.replace(",", ".").split(":", 1)
-            cell = f"{year}-{month:0>2}-{day:0>2}T{hour:0>2}:{rest}"
-        return datetime.fromisoformat(cell)
-    except ValueError:
-        raise ValueError(
-            f"{written!r} is not a time; write a number, or a date such as 2026-01-31 12:00:00.5 or 31.01.2026 12:00:00"
-        ) from None

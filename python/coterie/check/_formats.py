@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from datetime import datetime
-from decimal import Decimal, InvalidOperation
 from operator import attrgetter
 from pathlib import Path
 from typing import Any, cast
 
+from coterie._base.text import decode_text
 from coterie.exceptions import ConfigError
 
 COLUMNS = ("process", "operation", "value", "result", "start", "end", "outcome", "key")
@@ -34,25 +32,18 @@ Columns = dict[str, list[Any]]
 Record = Mapping[str, object]
 
 
-def text_of(source: str | os.PathLike[str], *, otherwise: str | None = None) -> str:
+def text_of(source: str | os.PathLike[str], encoding: str | None) -> str:
     """Return `source` if it is the text of a history, or else the content of the file with this path.
 
-    A string is taken as text if it contains a line break or begins like one of the formats, and otherwise as a path. A
-    file that is not UTF-8 is decoded with the encoding `otherwise`, if that is given.
+    A string is taken as text if it contains a line break or begins like one of the formats, and otherwise as a path.
     """
     begins = ("{", "[{", "[ {", "({", "#jepsen", "INFO")
     if isinstance(source, str):
         text = source.removeprefix("\ufeff")
         if "\n" in text or "\r" in text or text.lstrip().startswith(begins) or not text:
             return text
-    content = Path(source).read_bytes()
-    try:
-        # Detect UTF-8, UTF-16 or UTF-32 from the byte-order mark or from the positions of zero bytes.
-        return content.decode(json.detect_encoding(content)).removeprefix("\ufeff")
-    except UnicodeDecodeError as error:
-        if otherwise is not None:
-            return content.decode(otherwise)
-        raise ConfigError(f"{os.fspath(source)!r} is not UTF-8 text: {error}") from error
+    remedy = "pass its encoding, such as encoding='cp1252' for a spreadsheet from Windows in Western Europe"
+    return decode_text(Path(source).read_bytes(), source, encoding, remedy)
 
 
 def lines_of(text: str) -> Iterator[tuple[int, str]]:
@@ -153,37 +144,6 @@ def without_empty_cells(columns: Columns) -> Columns:
         name: [DEFAULTS.get(name) if value == "" else value for value in column]
         for name, column in columns.items()
     }
-
-
-def ranked(starts: list[Any], ends: list[Any]) -> tuple[list[Any], list[Any]]:
-    """Return numeric times as they are, and all other times (datetimes, fractions, strings) as their ranks."""
-    # The checker needs only the order of the times, and its Rust code accepts only numbers.
-    if all(time is None or isinstance(time, int | float) for time in starts + ends):
-        return starts, ends
-    starts = [*map(_time, starts)]
-    ends = [*map(_time, ends)]
-    try:
-        ranks = {time: rank for rank, time in enumerate(sorted({*starts, *ends} - {None}))}
-    except TypeError as error:
-        raise ConfigError(f"the times cannot be compared with each other: {error}") from error
-    return [*map(ranks.get, starts)], [*map(ranks.get, ends)]
-
-
-def _time(time: Any) -> Any:
-    """Parse a time that is text, as in a table from a file: a number or a date; blank text means None."""
-    if not isinstance(time, str):
-        return time
-    text = time.strip()
-    if not text:
-        return None
-    try:
-        number = Decimal(text)
-        if number.is_finite():
-            return number
-    except InvalidOperation:
-        with contextlib.suppress(ValueError):
-            return datetime.fromisoformat(text)
-    raise ConfigError(f"{time!r} is not a time; give a number, or a date such as 2026-01-31T12:00:00.5")
 
 
 def to_json(columns: Columns) -> str:

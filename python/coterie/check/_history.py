@@ -159,13 +159,15 @@ class History(Sequence[Operation]):
         self._records = Records(columns, table)
 
     @classmethod
-    def from_json(cls, source: str | os.PathLike[str]) -> Self:
+    def from_json(cls, source: str | os.PathLike[str], *, encoding: str | None = None) -> Self:
         """Read a history from JSON lines or a JSON array. Each object has the fields of :class:`Operation`.
 
         Parameters
         ----------
         source : str or path
             The text, or the path of a file that contains it.
+        encoding : str, optional
+            The file's encoding, such as ``"cp1252"``. By default UTF-8, or UTF-16 with a byte-order mark.
 
         Returns
         -------
@@ -176,10 +178,10 @@ class History(Sequence[Operation]):
         ConfigError
             A line is malformed.
         """
-        return cls._of_located(_formats.from_json(_formats.text_of(source)))
+        return cls._of_located(_formats.from_json(_formats.text_of(source, encoding)))
 
     @classmethod
-    def from_csv(cls, source: str | os.PathLike[str]) -> Self:
+    def from_csv(cls, source: str | os.PathLike[str], *, encoding: str | None = None) -> Self:
         """Read a table from a CSV file, such as the export of a spreadsheet.
 
         The titles of the columns are the fields of :class:`Operation`. Other columns are ignored, and so are
@@ -189,6 +191,8 @@ class History(Sequence[Operation]):
         ----------
         source : str or path
             The text, or the path of a file that contains it.
+        encoding : str, optional
+            The file's encoding, such as ``"cp1252"``. By default UTF-8, or UTF-16 with a byte-order mark.
 
         Returns
         -------
@@ -214,9 +218,7 @@ class History(Sequence[Operation]):
         >>> print(check.linearizable(check.History.from_csv(table)))
         Linearizable: an order explains all 2 operations (register).
         """
-        # Windows spreadsheets use single-byte encodings, so fall back to Latin-1. Latin-1 can decode any
-        # byte, and it keeps distinct values distinct.
-        return cls._of_located(_csv.read(_formats.text_of(source, otherwise="latin-1")))
+        return cls._of_located(_csv.read(_formats.text_of(source, encoding)))
 
     @classmethod
     def _of_located(cls, records: Iterable[tuple[str, _formats.Record]]) -> Self:
@@ -229,7 +231,9 @@ class History(Sequence[Operation]):
         return history
 
     @classmethod
-    def from_jepsen(cls, source: str | os.PathLike[str], *, independent: bool | None = None) -> Self:
+    def from_jepsen(
+        cls, source: str | os.PathLike[str], *, independent: bool | None = None, encoding: str | None = None
+    ) -> Self:
         """Read a Jepsen log: ``jepsen.log``, ``history.txt`` or ``history.edn``.
 
         Line numbers serve as times. An operation that ends with ``:fail`` did not take effect. However, a swap
@@ -244,6 +248,8 @@ class History(Sequence[Operation]):
             Whether values are ``[key value]``, as ``jepsen.independent`` writes them, and each key is a separate
             object. By default this is detected: all values must be pairs, and the values of reads must be ``[key
             nil]``.
+        encoding : str, optional
+            The file's encoding, such as ``"cp1252"``. By default UTF-8, or UTF-16 with a byte-order mark.
 
         Returns
         -------
@@ -264,7 +270,7 @@ class History(Sequence[Operation]):
         >>> list(check.History.from_jepsen(log))
         [Operation(process=0, operation='cas', value=(1, 2), result=False, start=2, end=3, outcome='ok', key=None)]
         """
-        return cls(_jepsen.read(_formats.text_of(source), independent))
+        return cls(_jepsen.read(_formats.text_of(source, encoding), independent))
 
     def to_json(self, path: str | os.PathLike[str] | None = None) -> str:
         """Return the history with one JSON object per line.

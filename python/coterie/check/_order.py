@@ -10,7 +10,8 @@ from math import inf
 from typing import Any
 
 from coterie._base.warning import warn_caller
-from coterie.check._formats import ORDER, Columns, ranked
+from coterie.check._formats import ORDER, Columns
+from coterie.check._times import ranked
 from coterie.exceptions import ConfigError
 
 # The name of a recording, and the numbers of an operation's start and end among the recording's events.

@@ -21,6 +21,7 @@ from typing import (
 )
 
 from coterie import _coterie
+from coterie._base.address import safe_repr
 from coterie._base.former import keep_pickled_paths
 from coterie._base.subclassing import CONSTRUCTION_SLOTS, Subclassable, constructor, overrides
 from coterie._base.types import Key, Weights, checked_weight, weighed
@@ -364,7 +365,7 @@ class Ring(Subclassable, _coterie.Ring, Generic[Node]):
             # Compare the nodes too, because different objects, such as 1 and "1", may have the same name.
             if (present := self._find(name)) is not None and present[0] == node:
                 return name
-        raise UnknownNodeError(f"{node!r} is not on the ring", node=node)
+        raise UnknownNodeError(f"{safe_repr(node)} is not on the ring", node=node)
 
 
 def _restore(
@@ -405,7 +406,7 @@ def _warning_of_get(lookup: Callable[..., object]) -> Callable[..., object]:
 def _name_of(node: Node, name: Callable[[Node], str]) -> str:
     text = name(node)
     if not isinstance(text, str):
-        raise ConfigError(f"name({node!r}) is {type(text).__name__}, not str")
+        raise ConfigError(f"name({safe_repr(node)}) is {type(text).__name__}, not str")
     if text == object.__repr__(node):
         raise ConfigError(
             f"{text} is object's default text, which differs from process to process; "
@@ -417,7 +418,7 @@ def _name_of(node: Node, name: Callable[[Node], str]) -> str:
 def _look_up(names: Mapping[Node, str], node: Node) -> str:
     # Pickles of rings refer to this function by name.
     if node not in names:
-        raise ConfigError(f"the mapping name= has no name for {node!r}; add one to it")
+        raise ConfigError(f"the mapping name= has no name for {safe_repr(node)}; add one to it")
     return names[node]
 
 

@@ -30,6 +30,7 @@ use pyo3::types::{PyDict, PyString};
 use shared::{new_lock, random_seed};
 
 use super::ring::PyRing;
+use super::{safe_repr, without_password};
 use crate::words::read_settings;
 use crate::{errors, guard};
 
@@ -359,15 +360,19 @@ impl PyBalancer {
                 is_resumed
             };
             if !shared.locked(py, resume)? {
-                let text = backend.repr()?;
+                let text = safe_repr(backend)?;
                 return Err(errors::config(format!("backend {text} is already in this balancer")));
             }
             return shared.publish(py);
         }
+        // A proxy shows this address in its logs and answers. It cannot dial one that has a password anyway.
+        let address = match backend.cast::<PyString>().ok().and_then(|text| text.to_str().ok()) {
+            Some(text) if text.contains(['@', '=']) => Some(Arc::from(without_password(py, text)?)),
+            text => text.map(Arc::from),
+        };
         // Insert into `slots` first, because that calls the backend's `__hash__` and `__eq__`, which may raise.
         slots.set_item(backend, NOWHERE)?;
         let object = backend.clone().unbind();
-        let address = backend.cast::<PyString>().ok().and_then(|text| text.to_str().ok()).map(Arc::from);
         let slot = shared.locked(py, |inner| {
             let slot = inner.balancer.add(now, weight, first);
             *cell(&mut inner.addresses, slot) = address;

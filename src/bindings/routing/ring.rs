@@ -24,6 +24,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList};
 
 use super::keys::{KeyBatch, read_key};
+use super::without_password;
 use crate::errors::{self, EmptyRingError, RequestError};
 use crate::guard;
 
@@ -113,7 +114,9 @@ impl PyRing {
     ) -> PyResult<()> {
         let settings: RingSettings = settings.extract()?;
         let named = names.into_iter().zip(weights).map(|(name, weight)| RingNode::weighted(&name, weight));
-        let ring = py.detach(|| build(named.collect(), &settings, memory)).map_err(errors::config)?;
+        let ring = py
+            .detach(|| build(named.collect(), &settings, memory))
+            .map_err(|error| refused(py, &error, None))?;
         self.replace(py, (ring, nodes), None).map(drop)
     }
 
@@ -130,7 +133,9 @@ impl PyRing {
         let settings: RingSettings = settings.extract()?;
         loop {
             let (ring, current) = self.current(py)?;
-            let next = py.detach(|| build(ring.nodes().to_vec(), &settings, None)).map_err(errors::config)?;
+            let next = py
+                .detach(|| build(ring.nodes().to_vec(), &settings, None))
+                .map_err(|error| refused(py, &error, None))?;
             if self.replace(py, (next, current.objects(py)), Some(&current))? {
                 return Ok(());
             }
@@ -401,7 +406,7 @@ impl PyRing {
     fn _release(slf: &Bound<'_, Self>, py: Python<'_>, node: &Bound<'_, PyAny>, name: &str) -> PyResult<()> {
         let this = Self::built(slf)?;
         let released = this.locked(py, |bounded, _| bounded.release(name))?;
-        released.map_err(|error| refused(&error, node))
+        released.map_err(|error| refused(node.py(), &error, Some(node)))
     }
 
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
@@ -515,7 +520,7 @@ impl PyRing {
                 }
                 edit(Arc::get_mut(&mut ring).expect("a new copy")).map(|()| separate(ring))
             });
-            let (ring, mut bounded) = next.map_err(|error| refused(&error, node))?;
+            let (ring, mut bounded) = next.map_err(|error| refused(node.py(), &error, Some(node)))?;
             let mut nodes = current.objects(py);
             match at {
                 Some(at) => drop(nodes.remove(at)),
@@ -655,11 +660,26 @@ fn without_numpy(py: Python<'_>, cause: PyErr) -> PyErr {
     error
 }
 
-/// Converts a `RingError` about `node` to a Python exception.
-fn refused(error: &RingError, node: &Bound<'_, PyAny>) -> PyErr {
-    match error {
-        RingError::UnknownName(_) => errors::unknown_node(node, &error.to_string()),
-        RingError::NotHeld(_) => RequestError::new_err(error.to_string()),
-        _ => errors::config(error),
+/// Converts a `RingError`, which may be about `node`, to a Python exception.
+fn refused(py: Python<'_>, error: &RingError, node: Option<&Bound<'_, PyAny>>) -> PyErr {
+    let names = match error {
+        RingError::DuplicateName(name) | RingError::UnknownName(name) | RingError::NotHeld(name) => {
+            vec![name]
+        }
+        RingError::Weight(node) | RingError::Unweighted(_, node) => vec![&node.name],
+        RingError::NotLast { name, last } => vec![name, last],
+        _ => Vec::new(),
+    };
+    let mut message = error.to_string();
+    for name in names {
+        match without_password(py, name) {
+            Ok(shown) => message = message.replace(&format!("'{name}'"), &format!("'{shown}'")),
+            Err(error) => return error,
+        }
+    }
+    match (error, node) {
+        (RingError::UnknownName(_), Some(node)) => errors::unknown_node(node, &message),
+        (RingError::NotHeld(_), _) => RequestError::new_err(message),
+        _ => errors::config(message),
     }
 }

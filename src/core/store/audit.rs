@@ -13,6 +13,7 @@
 //! the other members' files.
 
 use coterie_macros::Wire;
+use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use ring::digest::{SHA256, digest};
 use smallvec::SmallVec;
 
@@ -171,9 +172,7 @@ impl AuditHead {
         // A gap marker is not part of the hash chain, which continues from the hash that the marker names.
         if rest.starts_with(r#""missing_lines""#) {
             let (_, digits) = rest.split_once(r#""hash":""#)?;
-            for (at, byte) in hash.iter_mut().enumerate() {
-                *byte = u8::from_str_radix(digits.get(2 * at..2 * at + 2)?, 16).ok()?;
-            }
+            HEXLOWER_PERMISSIVE.decode_mut(digits.as_bytes().get(..2 * hash.len())?, &mut hash).ok()?;
         }
         Some(Self { line: number.parse().ok()?, revision: revision.parse().ok()?, hash })
     }
@@ -188,7 +187,7 @@ impl AuditHead {
     fn end_line(&self, field: &str, out: &mut Vec<u8>) {
         write_name(field, out);
         out.push(b'"');
-        out.extend(self.hash.into_iter().flat_map(hexadecimal));
+        write_hexadecimal(&self.hash, out);
         out.extend_from_slice(b"\"}\n");
     }
 }
@@ -240,12 +239,16 @@ pub fn write_json_text(text: &[u8], out: &mut Vec<u8>) {
             for byte in chunk.valid().bytes() {
                 match byte {
                     b'"' | b'\\' => out.extend([b'\\', byte]),
-                    ..b' ' | 127 => out.extend(b"\\u00".iter().chain(&hexadecimal(byte))),
+                    ..b' ' | 127 => {
+                        out.extend_from_slice(b"\\u00");
+                        write_hexadecimal(&[byte], out);
+                    }
                     _ => out.push(byte),
                 }
             }
             for &byte in chunk.invalid() {
-                out.extend(b"\\udc".iter().chain(&hexadecimal(byte)));
+                out.extend_from_slice(b"\\udc");
+                write_hexadecimal(&[byte], out);
             }
         }
     }
@@ -263,10 +266,10 @@ fn write_number(number: u64, out: &mut Vec<u8>) {
     out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
 }
 
-#[inline]
-const fn hexadecimal(byte: u8) -> [u8; 2] {
-    const DIGITS: &[u8; 16] = b"0123456789abcdef";
-    [DIGITS[(byte >> 4) as usize], DIGITS[(byte & 15) as usize]]
+fn write_hexadecimal(bytes: &[u8], out: &mut Vec<u8>) {
+    let start = out.len();
+    out.resize(start + 2 * bytes.len(), 0);
+    HEXLOWER.encode_mut(bytes, &mut out[start..]);
 }
 
 /// Returns a time as a JSON string in the format of RFC 3339.

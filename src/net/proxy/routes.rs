@@ -1,6 +1,9 @@
 //! Determines a request's route, its balancing key, and its original client if it came through trusted proxies.
 
+use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr};
+
+use percent_encoding::percent_decode;
 
 use super::addresses::session_id;
 use super::head::{values, words};
@@ -38,17 +41,8 @@ impl ProxyRoute {
 /// Returns the path of a request target as a backend may interpret it: percent-decoded, and without `.`, `..`
 /// or empty segments.
 pub fn normalized(target: &[u8]) -> Vec<u8> {
-    let mut rest = target.split(|byte| matches!(byte, b'?' | b'#')).next().unwrap_or_default();
-    let mut decoded = Vec::with_capacity(rest.len());
-    let digit = |byte: &u8| char::from(*byte).to_digit(16);
-    while let [byte, tail @ ..] = rest {
-        let escape = match tail {
-            [high, low, ..] if *byte == b'%' => digit(high).zip(digit(low)),
-            _ => None,
-        };
-        decoded.push(escape.map_or(*byte, |(high, low)| (high * 16 + low) as u8));
-        rest = if escape.is_some() { &tail[2..] } else { tail };
-    }
+    let encoded = target.split(|byte| matches!(byte, b'?' | b'#')).next().unwrap_or_default();
+    let decoded = Cow::from(percent_decode(encoded));
     let mut path = Vec::with_capacity(decoded.len());
     let mut is_directory = true;
     for segment in decoded.split(|&byte| byte == b'/') {

@@ -16,6 +16,7 @@ use super::ProxySettings;
 use super::endpoints::Dialer;
 use super::locked;
 use super::stream::Stream;
+use crate::rpc::Pem;
 
 /// The files of the proxy's own certificate.
 #[derive(Clone, Debug)]
@@ -50,10 +51,8 @@ fn wrong(file: &Path, error: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, format!("{}: {error}", file.display()))
 }
 
-/// Reads a PEM file, without the byte-order mark that some editors put in front.
 fn read_pem(file: &Path) -> io::Result<Vec<u8>> {
-    let bytes = std::fs::read(file).map_err(|error| wrong(file, error))?;
-    Ok(bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes).to_vec())
+    Ok(Pem::text(&std::fs::read(file).map_err(|error| wrong(file, error))?))
 }
 
 impl CertificateFiles {

@@ -11,6 +11,7 @@ use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, Error};
 use x509_parser::prelude::X509Certificate;
 
+use super::Pem;
 use super::names::{has_host_of, host_of, parse};
 use super::tls::defect;
 
@@ -80,7 +81,7 @@ impl OwnCertificate {
 /// anything but intact certificates is skipped. Unlike the verifier, this also follows expired certificates.
 pub fn path_of(chain: &[u8], authorities: &[u8]) -> Vec<CertificateSummary> {
     let encoded: [Vec<_>; 2] =
-        [chain, authorities].map(|pem| CertificateDer::pem_slice_iter(pem).flatten().collect());
+        [chain, authorities].map(|pem| CertificateDer::pem_slice_iter(&Pem::text(pem)).flatten().collect());
     let [chain, authorities]: [Vec<_>; 2] =
         encoded.each_ref().map(|all| all.iter().filter_map(|it| parse(it)).collect());
     let Some((leaf, intermediates)) = chain.split_first() else { return Vec::new() };

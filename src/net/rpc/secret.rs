@@ -8,6 +8,8 @@ use std::sync::{Arc, Mutex};
 use std::{fmt, fs, io};
 
 use bytes::Bytes;
+use data_encoding::HEXLOWER;
+use encoding_rs::UTF_8;
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
 
@@ -82,8 +84,25 @@ impl Secret {
 
     fn read(path: &Path) -> Result<Self, CredentialError> {
         let file_error = |why: &dyn fmt::Display| CredentialError::new(format!("{}: {why}", path.display()));
-        let ensure = |holds: bool, why: &str| if holds { Ok(()) } else { Err(file_error(&why)) };
         let contents = fs::read(path).map_err(|error| file_error(&error))?;
+        // A secret is the bytes of its file, even with a byte-order mark, as from PowerShell's `>`. Such a file also
+        // stands for its text, so that it matches a copy without the mark.
+        let (text, _, is_binary) = UTF_8.decode(&contents);
+        let is_marked = !is_binary && text.as_bytes() != contents;
+        let of_text = if is_marked { Self::parse(text.as_bytes()).ok() } else { None };
+        match of_text {
+            // Members derive a named secret, so only its text can match.
+            Some(named) if named.user.is_some() => Ok(named),
+            of_text => {
+                let mut secret = Self::parse(&contents).map_err(|why| file_error(&why))?;
+                secret.others.extend(of_text.iter().flat_map(Self::accepted));
+                Ok(secret)
+            }
+        }
+    }
+
+    fn parse(contents: &[u8]) -> Result<Self, String> {
+        let ensure = |holds: bool, why: &str| if holds { Ok(()) } else { Err(why.to_owned()) };
         let has_first = !contents.trim_ascii_start().starts_with(&ALSO[1..]);
         ensure(has_first, "the secret to use must come before `also-accept:`")?;
         // Reject a mistyped `also-accept:` line, which would otherwise become part of the secret and lock everybody
@@ -94,14 +113,14 @@ impl Secret {
         };
         let has_typo = contents.split(|byte| *byte == b'\n').skip(1).any(is_mistyped);
         ensure(!has_typo, "a line with a further secret must begin with exactly `also-accept:`")?;
-        let mut rest = Some(&contents[..]);
+        let mut rest = Some(contents);
         let mut secrets = Vec::new();
         while let Some(text) = rest {
             let end = text.windows(ALSO.len()).position(|window| window == ALSO);
             // Trim whitespace, because editors and `echo` add a trailing newline.
             let bytes = text[..end.unwrap_or(text.len())].trim_ascii();
             if bytes.len() < Self::BYTES_MIN {
-                return Err(file_error(&format!("a secret must have at least {} bytes", Self::BYTES_MIN)));
+                return Err(format!("a secret must have at least {} bytes", Self::BYTES_MIN));
             }
             secrets.push(Self::new(bytes));
             rest = end.map(|end| &text[end + ALSO.len()..]);
@@ -147,7 +166,7 @@ fn message(part: &str, transcript: &[&[u8]]) -> Vec<u8> {
 }
 
 pub(crate) fn hexadecimal(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat()
+    HEXLOWER.encode(bytes)
 }
 
 /// Returns cryptographically secure random bytes from the operating system.

@@ -7,6 +7,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use encoding_rs::UTF_8;
 use rustls::client::WebPkiServerVerifier;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::{self, PemObject};
@@ -35,6 +36,16 @@ pub enum Pem {
     File(PathBuf),
     /// The PEM text itself.
     Bytes(Vec<u8>),
+}
+
+impl Pem {
+    /// Returns the contents of a PEM file as the parser needs them: in UTF-8, and with each section at the start of a
+    /// line. The parser would skip a section that `cat` has put behind another file's last line, or behind a
+    /// byte-order mark.
+    pub(crate) fn text(contents: &[u8]) -> Vec<u8> {
+        let (text, ..) = UTF_8.decode(contents);
+        text.replace('\u{feff}', "\n").replace("----------BEGIN", "-----\n-----BEGIN").into_bytes()
+    }
 }
 
 /// This end's certificates, the authority that it trusts, and that authority's revocation lists. The files
@@ -138,25 +149,26 @@ impl Tls {
     }
 
     fn read([certificate, key, authority]: &[PemSource; 3]) -> Result<[Vec<u8>; 3], CredentialError> {
-        Ok([certificate.read()?, key.read()?, authority.read()?].map(separated))
+        Ok([certificate.read()?, key.read()?, authority.read()?])
     }
 
     fn load(sources: &[PemSource; 3], contents: [Vec<u8>; 3]) -> Result<LoadedTls, CredentialError> {
-        sources.iter().zip(&contents).try_for_each(|(source, bytes)| source.check_encoding(bytes))?;
+        sources.iter().zip(&contents).try_for_each(|(source, bytes)| source.check_format(bytes))?;
+        let texts = contents.each_ref().map(|bytes| Pem::text(bytes));
         let [certificate, key, authority] = sources;
-        let chain = certificate.certificates(&contents[0])?;
+        let chain = certificate.certificates(&texts[0])?;
         if names::is_version_1(&chain[0]) {
             return Err(certificate.error(VERSION_1));
         }
         let owner = names::owner_of(&chain[0]);
         let dialling =
             if names::allows_clients(&chain[0]) { Ok(()) } else { Err(certificate.error(SERVER_ONLY)) };
-        let private = PrivateKeyDer::from_pem_slice(&contents[1]).map_err(|error| match error {
+        let private = PrivateKeyDer::from_pem_slice(&texts[1]).map_err(|error| match error {
             pem::Error::NoItemsFound => key.error("the file contains no private key"),
             error => key.error(error),
         })?;
-        let roots = Arc::new(authority.roots(&contents[2])?);
-        let lists = authority.revocation_lists(&contents[2], &roots)?;
+        let roots = Arc::new(authority.roots(&texts[2])?);
+        let lists = authority.revocation_lists(&texts[2], &roots)?;
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let bad_list = |_| authority.error(UNUSABLE_LIST);
         // If an authority has no revocation list, none of its certificates counts as revoked.
@@ -273,10 +285,7 @@ impl PemSource {
             named.map(|root| &*root.subject_public_key_info).collect::<BTreeSet<_>>().len() > 1
         };
         let label = b"BEGIN X509 CRL";
-        // Detect DER data by its first two bytes, a pair that never occurs in ASCII text.
-        let why = if bytes.windows(2).any(|pair| matches!(pair, [0x30, 0x81..=0x83])) {
-            "has binary data: convert a revocation list to PEM with `openssl crl -inform DER`"
-        } else if bytes.windows(label.len()).filter(|window| window == label).count() > lists.len() {
+        let why = if bytes.windows(label.len()).filter(|window| window == label).count() > lists.len() {
             "has a revocation list that does not begin at the start of a line"
         } else if issuers.contains(&None) {
             UNUSABLE_LIST
@@ -290,17 +299,18 @@ impl PemSource {
         Err(self.error(why))
     }
 
-    /// Rejects encodings that the PEM parser would skip, or report only as "no items found".
-    fn check_encoding(&self, bytes: &[u8]) -> Result<(), CredentialError> {
+    /// Rejects formats that the PEM parser would skip, or report only as "no items found".
+    fn check_format(&self, bytes: &[u8]) -> Result<(), CredentialError> {
         let contains = |part: &[u8]| bytes.windows(part.len()).any(|window| window == part);
-        let is_utf_16 = matches!(bytes, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
         let is_encrypted = contains(b"BEGIN ENCRYPTED PRIVATE KEY") || contains(b"Proc-Type: 4,ENCRYPTED");
-        let why = if is_utf_16 || contains(b"\xef\xbb\xbf-----BEGIN") {
-            "has a byte-order mark: save it as ASCII, or as UTF-8 without the mark"
-        } else if self.what == KEY && is_encrypted {
+        // Detect DER data by its first two bytes, a pair that never occurs in ASCII text.
+        let has_der = bytes.windows(2).any(|pair| matches!(pair, [0x30, 0x81..=0x83]));
+        let why = if self.what == KEY && is_encrypted {
             "is encrypted with a password: decrypt it with `openssl pkey -in OLD -out NEW`"
         } else if matches!(bytes, [0x30, ..]) && !contains(b"-----BEGIN") {
             "is binary (DER or PKCS #12): convert it to PEM with openssl"
+        } else if self.what == AUTHORITY && has_der {
+            "has binary data: convert a revocation list to PEM with `openssl crl -inform DER`"
         } else {
             return Ok(());
         };
@@ -321,16 +331,6 @@ impl PemSource {
         };
         CredentialError { why, is_of_authority: self.what == AUTHORITY }
     }
-}
-
-/// Inserts a line break between PEM sections that `cat` has joined without one. Otherwise the parser would skip the
-/// second section.
-fn separated(mut pem: Vec<u8>) -> Vec<u8> {
-    let joined = b"----------BEGIN";
-    while let Some(start) = pem.windows(joined.len()).position(|window| window == joined) {
-        pem.insert(start + 5, b'\n');
-    }
-    pem
 }
 
 /// Returns the TLS error that has caused an I/O error, if any.

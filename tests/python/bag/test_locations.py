@@ -86,20 +86,20 @@ def test_older_parts_in_directories_of_their_own_are_refused() -> None:
 
 
 def test_a_binary_file_is_refused_with_the_cause() -> None:
-    put("a.txt", "one\ntwo\n".encode("utf-16-le"))
+    put("a.txt", "one\ntwo\n".encode("utf-32"))
     put("a.parquet", files("parquet")["plain.parquet"])
     with zipfile.ZipFile("a.zip", "w") as archive, tarfile.open("a.tar.gz", "w:gz") as tar:
         archive.write("a.txt")
         tar.add("a.txt")
     for name, cause in {
-        "txt": "utf-16-le",
+        "txt": "utf-32",
         "parquet": "read_parquet",
         "zip": "zip://",
         "tar.gz": "tar://",
     }.items():
         with pytest.raises(UnicodeError, match=cause):
             bag.read_text(f"a.{name}").compute(**SYNC)
-    assert bag.read_text("tar://*::a.tar.gz", encoding="utf-16-le").compute(**SYNC) == ["one\n", "two\n"]
+    assert bag.read_text("tar://*::a.tar.gz", encoding="utf-32").compute(**SYNC) == ["one\n", "two\n"]
 
 
 def lines(path: str) -> list[str]:
@@ -124,6 +124,14 @@ def test_a_directory_with_the_same_parts_in_two_compressions_is_refused() -> Non
 def test_a_file_url_may_be_quoted(tmp_path: Path) -> None:
     put("a b/a")
     assert lines((tmp_path / "a b").as_uri()) == ["99"]
+
+
+@pytest.mark.parametrize("name", ["time=00%3A00", "a#b"])
+def test_a_file_url_may_be_literal_as_in_fsspec(tmp_path: Path, name: str) -> None:
+    put(f"{name}/a")
+    directory = (tmp_path / name).as_posix()
+    assert lines(f"file://{directory}/?") == lines(f"file:///{directory}") == ["99"]
+    assert lines((tmp_path / name).as_uri()) == ["99"]
 
 
 @pytest.mark.unix("modes")

@@ -73,6 +73,12 @@ def test_only_a_default_replaces_a_missing_port():
         split_host_port("a")
 
 
+def test_an_ipv6_address_needs_no_brackets_where_a_port_is_required():
+    assert split_host_port("::1:7433") == ("::1", 7433)
+    with pytest.raises(ValueError, match="is not host:port"):
+        split_host_port("::1")
+
+
 def test_an_address_lists_several_servers():
     address = Address.of("etcd://me:a%2F@b@[::1],B:2/x/?y", "", 1)
     assert address == ("etcd", ("me", "a/@b"), ["[::1]:1", "B:2"], "/x", "?y")

@@ -86,7 +86,14 @@ def test_an_error_that_is_its_own_cause_is_permanent() -> None:
 
 
 @pytest.mark.parametrize(
-    ("header", "least"), [("2", 2), ("3600", 7), ("Fri, 01 Jan 2100 00:00:00 GMT", 7), ("soon", 0)]
+    ("header", "least"),
+    [
+        ("2", 2),
+        ("3600", 7),
+        ("Fri, 01 Jan 2100 00:00:00 GMT", 7),
+        ("Fri Jan  1 00:00:00 2100", 7),
+        ("soon", 0),
+    ],
 )
 def test_retry_after_is_respected_within_the_limit(header: str, least: int, monkeypatch) -> None:
     monkeypatch.undo()

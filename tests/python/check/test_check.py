@@ -452,7 +452,9 @@ def test_a_table_is_read_as_spreadsheets_save_it(tmp_path: Path) -> None:
     assert (third.value, third.end, third.outcome) == ("1e3", None, "unknown")
     assert [row.process for row in History.from_csv(SPREADSHEET.replace(";", "\t"))] == ["c1", "c2", "c2"]
     path.write_text(SPREADSHEET.replace("c1", "Gerät"), encoding="cp1252")
-    assert History.from_csv(path)[0].process == "Gerät"
+    assert History.from_csv(path, encoding="cp1252")[0].process == "Gerät"
+    with pytest.raises(coterie.ConfigError, match=r"measured\.csv is not UTF-8 text.*encoding="):
+        History.from_csv(path)
 
 
 @pytest.mark.parametrize(

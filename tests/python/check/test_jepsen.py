@@ -46,7 +46,7 @@ def test_every_form_of_log_is_read(log: str) -> None:
     assert rows(log) == READ
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_files_are_read_as_they_were_saved(tmp_path: Path, encoding: str) -> None:
     path = tmp_path / "history.txt"
     path.write_text("0 :invoke :read nil\n0 :ok :read 4\n", encoding=encoding)
@@ -60,10 +60,35 @@ def test_files_are_read_as_they_were_saved(tmp_path: Path, encoding: str) -> Non
     assert History.from_json(path) == history
 
 
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-32"])
+def test_another_encoding_must_be_named(tmp_path: Path, encoding: str) -> None:
+    path = tmp_path / "history.txt"
+    log = "0 :invoke :read nil\n0 :ok :read 4\n"
+    history = History.from_jepsen(log)
+    for read, text in ((History.from_jepsen, log), (History.from_json, history.to_json())):
+        path.write_text(text, encoding)
+        assert read(path, encoding=encoding) == history
+        with pytest.raises(coterie.ConfigError):
+            read(path)
+
+
+def test_times_that_are_text_are_read_as_in_a_csv_file() -> None:
+    def is_in_order(*times: str) -> bool:
+        rows = [(0, "write", 1, None, *times[:2]), (1, "read", None, None, *times[2:])]
+        return linearizable(History(rows)).is_violation
+
+    assert is_in_order(".5", "1.125", "2", "10.")
+    assert is_in_order("0,5", "1,5", "2", "10")
+    assert is_in_order("31.01.2026 9:00", "31.01.2026 10:00", "1.2.2026", "2026-02-02")
+    assert not is_in_order("1", "10", "2", "3")
+    with pytest.raises(coterie.ConfigError, match="'1,200' may mean 1200"):
+        is_in_order("1", "2", "900", "1,200")
+
+
 def test_the_error_names_a_file_that_is_not_text(tmp_path: Path) -> None:
     path = tmp_path / "history.bin"
     path.write_bytes(b"\x93\xfe\x00")
-    with pytest.raises(coterie.ConfigError, match=r"history\.bin' is not UTF-8 text"):
+    with pytest.raises(coterie.ConfigError, match=r"history\.bin is not UTF-8 text.*encoding="):
         History.from_jepsen(path)
 
 

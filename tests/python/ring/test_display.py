@@ -94,6 +94,6 @@ def test_a_thousand_nodes_show_the_largest_and_sum_up_the_others() -> None:
 def test_names_are_escaped_shortened_and_without_passwords() -> None:
     names = {1: '<b a="&">', 2: "redis://:secret@host:1", 3: "x" * 10_000 + "end"}
     markup, url, long = (row[0] for row in rows(ConsistentHash([1, 2, 3], name=names)))
-    assert (markup, url) == (html.escape(names[1]), "redis://:***@host:1")
+    assert (markup, url) == (html.escape(names[1]), "redis://***@host:1")
     assert rows(Jump(["$a$"]))[0][0] == "<span>$</span>a<span>$</span>"
     assert (len(long) < 100, long[-4:]) == (True, "xend")

@@ -6,11 +6,11 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 
 if sys.platform == "win32":
     import ctypes
-    import re
     import stat
     from ctypes.wintypes import DWORD, HANDLE, LPWSTR
 
@@ -35,8 +35,7 @@ if sys.platform == "win32":
 
     def absolute(path: str) -> str:
         """Return a path that does not depend on the working directory. If it can, it ends with the given path."""
-        # The path of a URL such as `file:///C:/logs` has a slash before the drive.
-        path = re.sub(r"^/(?=[A-Za-z]:/)", "", with_slashes(path))
+        path = with_slashes(path)
         drive, rest = os.path.splitdrive(path)
         if drive.endswith(":") and not rest.startswith("/"):
             # Each drive has a working directory of its own.
@@ -98,3 +97,11 @@ else:
     def is_held_open(path: os.PathLike[str]) -> bool:  # noqa: ARG001 - as on Windows
         """Return False, because an open file can be replaced, and stays readable afterwards."""
         return False
+
+
+def of_url(path: str) -> str:
+    """Return the local path for what follows ``file://`` in a URL. That has no host, query or fragment."""
+    from urllib.request import url2pathname  # it loads slowly
+
+    escaped = re.sub(r"[?#]|(?<=\A/)/", lambda match: f"%{ord(match[0]):X}", with_slashes(path))
+    return with_slashes(url2pathname(escaped))

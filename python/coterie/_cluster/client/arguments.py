@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import codecs
 import contextlib
-import functools
-import logging
 import math
 import operator
 import os
@@ -15,6 +12,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Literal, SupportsFloat, SupportsIndex
 
+from coterie._base.address import safe_repr, without_password
 from coterie._base.system.paths import with_slashes
 from coterie._base.types import float_or_nan
 from coterie._cluster.client.values import Key
@@ -24,12 +22,11 @@ from coterie.exceptions import ConfigError, RequestError
 File = str | os.PathLike[str] | bytes
 #: The minimum length of a secret. The Rust code also checks it, but its error cannot name the secret's source.
 SECRET_BYTES_MIN = 16
-_BYTE_ORDER_MARKS = codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE
 
 
 def refused(name: str, value: object, expected: str) -> ConfigError:
     """Return the exception for an invalid argument."""
-    return ConfigError(f"{name} is {value!r}; it must be {expected}")
+    return ConfigError(f"{name} is {safe_repr(value)}; it must be {expected}")
 
 
 def seconds(name: str, value: SupportsFloat, *, or_zero: bool = False) -> float:
@@ -102,7 +99,9 @@ def text(name: str, value: object, expected: str = "text") -> str:
 
 def address(name: str, value: object) -> str:
     """Return the address of a member. Its host and port are checked by the compiled code that uses them."""
-    return text(name, value, "'host:port'")
+    if not isinstance(value, str) or without_password(value) != value:
+        raise refused(name, value, "'host:port'")
+    return value
 
 
 def peer_addresses(peers: Mapping[str, str] | None) -> dict[str, str]:
@@ -110,7 +109,7 @@ def peer_addresses(peers: Mapping[str, str] | None) -> dict[str, str]:
     if peers is None:
         return {}
     if isinstance(peers, Mapping) and all(isinstance(part, str) for pair in peers.items() for part in pair):
-        return dict(peers)
+        return {name: address("peers", each) for name, each in peers.items()}
     raise refused("peers", peers, "a dict of names and addresses: {'a': 'host:port', 'b': 'host:port'}")
 
 
@@ -156,25 +155,10 @@ def _may_be_secret(name: str) -> bool:
     return not os.path.exists(name.partition("/")[0])  # noqa: PTH110 - `Path.exists` raises for a long name
 
 
-@functools.cache
-def _check_encoding(path: str) -> None:
-    """Warn of a byte order mark. It is not removed, because that would change the secret of an existing cluster."""
-    with contextlib.suppress(OSError, ValueError):  # the compiled code reports a file that it cannot read
-        # A pipe can be read only once.
-        if Path(path).is_file() and Path(path).read_bytes().startswith(_BYTE_ORDER_MARKS):
-            logging.getLogger("coterie").warning(
-                "The secret file %s has a byte order mark, as from PowerShell's `>`, so it matches only exact copies "
-                "of itself. To use its text as the secret, save it as UTF-8 without a byte order mark (BOM).",
-                path,
-            )
-
-
 def secret_source(secret: File | Literal[False] | None) -> File | Literal[False] | None:
     """Return the argument for the shared secret. Errors never show a secret."""
     if isinstance(secret, str) and _may_be_secret(secret):
         raise ConfigError("secret is a str, but no file has that path; pass the secret itself as bytes")
-    if isinstance(secret, (str, Path)):
-        _check_encoding(str(secret))
     if secret is None or isinstance(secret, (bool, str, bytes, os.PathLike)):
         return secret
     raise ConfigError(

@@ -14,6 +14,7 @@ import os
 from pathlib import Path
 from typing import NamedTuple
 
+from coterie._base.address import safe_repr
 from coterie._base.durable import write_durably
 from coterie._base.system import files
 from coterie.exceptions import ConfigError
@@ -36,12 +37,14 @@ class LocalDirectory(NamedTuple):
         has_host = path.startswith("//") and not path.startswith("///")
         if not path or has_host or "\0" in path:
             raise ConfigError(
-                f"{url!r} must have the form local:DIRECTORY, like local:data or local:/var/lib/app"
+                f"{safe_repr(url)} must have the form local:DIRECTORY, like local:data or local:/var/lib/app"
             )
         try:
             return cls(Path(path).expanduser().absolute())
         except (OSError, RuntimeError) as error:  # the working directory was deleted, or the user is unknown
-            raise ConfigError(f"{url!r} names no directory ({error}): give an absolute path") from None
+            raise ConfigError(
+                f"{safe_repr(url)} names no directory ({error}): give an absolute path"
+            ) from None
 
     @property
     def url(self) -> str:

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from coterie._base.durable import write_durably
 from coterie._base.sizes import parse_bytes
+from coterie._base.text import decode_text
 from coterie.exceptions import ConfigError
 
 FILE = "local.history"
@@ -24,7 +25,7 @@ def settle(directory: Path) -> int | None:
     if directory in _proposed and not (directory / "wal").exists() and not file.exists():
         write_durably(file, b"%d\n" % _proposed[directory])
     try:
-        size = parse_bytes(file.read_text(encoding="utf-8-sig"))
+        size = parse_bytes(decode_text(file.read_bytes(), file))
     except FileNotFoundError:
         return None
     except (OverflowError, ValueError):

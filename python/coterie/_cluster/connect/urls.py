@@ -13,7 +13,7 @@ from typing import Any, Literal
 
 from coterie import _coterie
 from coterie._base import simulated
-from coterie._base.address import Address, wrong_address
+from coterie._base.address import Address, safe_repr, wrong_address
 from coterie._cluster.client.arguments import File, certificates, seconds, secret_source, text
 from coterie._cluster.client.connections import Origin, PortableClient, refuse_pickling
 from coterie._cluster.client.cores import Capabilities, StoppableCore
@@ -130,7 +130,7 @@ def open_core(
         path = directory_served_at(addresses, secret) if tls is None else None
         return _coterie.ClientCore.network(addresses, cluster, secret, tls, grace, waits, stays, path)
     raise ConfigError(
-        f"{url!r} is not the address of a cluster; addresses start with coterie://, local:, memory:, etcd://, redis://, zookeeper://, file:/// or shm://"
+        f"{safe_repr(url)} is not the address of a cluster; addresses start with coterie://, local:, memory:, etcd://, redis://, zookeeper://, file:/// or shm://"
     )
 
 

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import IO, Any, Self, TypeAlias, cast
 
 from coterie import exceptions
+from coterie._base.address import split_host_port
 from coterie._base.ports import free_ports, reserve
 from coterie._base.system import processes as system, refuse_on_windows
 from coterie._base.system.files import create_private_file, make_private_directory
@@ -546,7 +547,7 @@ def _stored_addresses(directory: Path, names: tuple[str, ...], ports: contextlib
         for address in known.values():
             # If the port is really in use, the member reports that when it starts.
             with contextlib.suppress(OSError):
-                reserve(int(address.rpartition(":")[2]), ports)
+                reserve(split_host_port(address)[1], ports)
         return list(known.values())
     addresses = [f"127.0.0.1:{port}" for port in free_ports(len(names), ports)]
     file.write_text(json.dumps(dict(zip(names, addresses, strict=True))))

@@ -9,6 +9,7 @@ import socket
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from coterie._base.address import join_host_port, split_host_port
 from coterie.exceptions import ConfigError
 
 _PORT = 7433
@@ -26,7 +27,7 @@ def listen_address(
         return f"127.0.0.1:{_PORT}"
     for address in cluster:
         with contextlib.suppress(OSError, UnicodeError):
-            return f"{_local_host(address)}:{_PORT}"
+            return join_host_port(_local_host(address), _PORT)
     # Fall back to the stored address, because the other members' host names may not resolve while they are stopped.
     with contextlib.suppress(OSError, ValueError):
         return str(json.loads((data_dir / "member.json").read_bytes())["listen"])
@@ -37,26 +38,25 @@ def listen_address(
 
 def _local_host(address: str) -> str:
     """Return the host from which this machine reaches an address."""
-    family, _, _, _, target = socket.getaddrinfo(_host_of(address), _PORT, type=socket.SOCK_DGRAM)[0]
+    remote, _ = split_host_port(address)
+    family, _, _, _, target = socket.getaddrinfo(remote, _PORT, type=socket.SOCK_DGRAM)[0]
     with socket.socket(family, socket.SOCK_DGRAM) as probe:
         probe.connect(target)  # chooses a route, and sends nothing
-        host = probe.getsockname()[0]
-    return f"[{host}]" if family == socket.AF_INET6 else str(host)
-
-
-def _host_of(address: str) -> str:
-    return address.rpartition(":")[0].strip("[]")
+        return str(probe.getsockname()[0])
 
 
 def is_wildcard(address: str) -> bool:
     """Return whether ``host:port`` stands for all interfaces."""
-    return _host_of(address) in ("0.0.0.0", "::")  # noqa: S104 - only a comparison
+    try:
+        return ipaddress.ip_address(split_host_port(address)[0]).is_unspecified
+    except ValueError:
+        return False
 
 
 def is_off_loopback(address: str) -> bool:
     """Return whether other machines may reach ``host:port``. False if the host is unknown."""
     try:
-        targets = socket.getaddrinfo(_host_of(address), None)
-    except (OSError, UnicodeError):
+        targets = socket.getaddrinfo(split_host_port(address)[0], None)
+    except (OSError, ValueError):
         return False
     return not all(ipaddress.ip_address(target[4][0]).is_loopback for target in targets)

@@ -8,6 +8,7 @@ import threading
 from collections.abc import Callable
 from typing import Literal, TypeVar
 
+from coterie._base.address import split_host_port
 from coterie._cluster.client.values import MemberInfo, members_of
 from coterie._cluster.member import reports
 from coterie._cluster.member.dialer import Dialer
@@ -72,9 +73,8 @@ def port_state(address: str) -> Literal["open", "closed", "unreachable"]:
 
     The kernel does so for a paused process. A proxy without a backend closes the connection, which counts as closed.
     """
-    host, _, port = address.rpartition(":")
     try:
-        connection = socket.create_connection((host.strip("[]"), int(port)), _PORT_TIMEOUT)
+        connection = socket.create_connection(split_host_port(address), _PORT_TIMEOUT)
     except ConnectionError:
         return "closed"
     except (OSError, ValueError):

@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from math import inf
 from typing import Any, Protocol
 
+from coterie._base.address import without_password
 from coterie._base.warning import warn_caller
 from coterie._cluster.client.connections import origin_of
 from coterie._cluster.client.holds import checked_ttl
@@ -74,7 +75,7 @@ class BaseService(Uncopied):
         return address in self._follower.addresses()
 
     def __repr__(self) -> str:
-        addresses = ", ".join(self._follower.roster.listed) or "no addresses"
+        addresses = ", ".join(map(without_password, self._follower.roster.listed)) or "no addresses"
         return f"<{type(self).__name__} {self._follower.name!r}: {addresses}>"
 
 

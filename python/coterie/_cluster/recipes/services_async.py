@@ -10,6 +10,7 @@ import weakref
 from collections.abc import Callable
 from typing import NamedTuple, Self
 
+from coterie._base.address import safe_repr
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import refused, text
 from coterie._cluster.client.contexts_async import Context
@@ -132,7 +133,7 @@ class ServiceFollower(ServiceCopy, Follower):
             self.check()
         async with self._turn:
             if address not in self._own:
-                raise RequestError(f"{address!r} was not registered by this object")
+                raise RequestError(f"{safe_repr(address)} was not registered by this object")
             await self._withdraw([address])
 
     async def delete(self) -> None:

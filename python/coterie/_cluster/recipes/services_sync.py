@@ -11,6 +11,7 @@ import weakref
 from collections.abc import Callable
 from typing import NamedTuple, Self
 
+from coterie._base.address import safe_repr
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import refused, text
 from coterie._cluster.client.contexts_sync import Context
@@ -130,7 +131,7 @@ class ServiceFollower(ServiceCopy, Follower):
             self.check()
         with self._turn:
             if address not in self._own:
-                raise RequestError(f"{address!r} was not registered by this object")
+                raise RequestError(f"{safe_repr(address)} was not registered by this object")
             self._withdraw([address])
 
     def delete(self) -> None:

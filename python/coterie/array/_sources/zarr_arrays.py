@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from coterie._base.address import without_password
 from coterie._base.borrowed import zarr as borrowed_zarr
 from coterie._base.remote import is_temporary, with_retries
 from coterie._base.system import at_fork
@@ -301,7 +302,7 @@ class ZarrAccess:
 
     def _name_chunk(self, error: Exception, key: str) -> None:
         """Add a chunk's key to an error. The error keeps its class, which programs may catch."""
-        context = f"cannot read the chunk {key!r} of {self._array.store}"
+        context = f"cannot read the chunk {key!r} of {without_password(str(self._array.store))}"
         if type(error) in (*_DECODING_ERRORS, TruncatedChunkError) and error.args == (str(error),):
             error.args = (f"{context}: {error}",)
         else:

@@ -7,6 +7,7 @@ from __future__ import annotations
 import copy
 from typing import Any
 
+from coterie._base.address import without_password
 from coterie._base.borrowed import zarr as borrowed_zarr
 from coterie._base.remote import is_temporary, read_s3_body
 from coterie._base.versions import Version, size_in, version_of
@@ -52,7 +53,7 @@ class _CheckingFileSystem:
         except FileNotFoundError as error:
             # zarr would take the shard for missing, and return fill values.
             if is_temporary(error):
-                raise OSError(f"cannot read {path}: {error.__cause__}") from error
+                raise OSError(f"cannot read {without_password(str(path))}: {error.__cause__}") from error
             self._check(path, _MISSING)
             raise
 

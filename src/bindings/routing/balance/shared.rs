@@ -16,6 +16,7 @@ use super::{BalancerTable, FastBalancer, Identities, SharedBalancer};
 use crate::errors::{self, NoBackendError};
 use crate::guard;
 use crate::routing::keys::read_key;
+use crate::routing::safe_repr;
 
 /// A guard that holds a `threading.RLock`, and releases it when dropped.
 pub(super) struct Changing<'py>(Bound<'py, PyAny>);
@@ -113,8 +114,8 @@ impl SharedBalancer {
         // It is safe to purge removed backends before logging, because each event holds a reference to its backend.
         self.purge(py)?;
         for (event, backend) in events {
-            let name = backend.map(|backend| backend.bind(py).repr()).transpose()?;
-            log(&event, &name.map(|name| name.to_string()).unwrap_or_default());
+            let name = backend.map(|backend| safe_repr(backend.bind(py))).transpose()?;
+            log(&event, &name.unwrap_or_default());
         }
         Ok(())
     }
@@ -231,7 +232,9 @@ impl SharedBalancer {
         self.purge(py)?;
         match self.slots.bind(py).get_item(backend)? {
             Some(slot) => slot.extract(),
-            None => Err(errors::unknown_node(backend, &format!("there is no backend {}", backend.repr()?))),
+            None => {
+                Err(errors::unknown_node(backend, &format!("there is no backend {}", safe_repr(backend)?)))
+            }
         }
     }
 
@@ -258,7 +261,7 @@ impl SharedBalancer {
         let reasons = PyDict::new(py);
         let mut texts = Vec::new();
         for (backend, refusal) in refusals {
-            texts.push(format!("{}: {refusal}", backend.bind(py).repr()?));
+            texts.push(format!("{}: {refusal}", safe_repr(backend.bind(py))?));
             reasons.set_item(backend, refusal.to_string())?;
         }
         let why =

@@ -304,14 +304,23 @@ def test_the_secret_changes_while_a_lock_is_held(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_a_secret_file_with_a_byte_order_mark_keeps_its_bytes_and_is_named(tmp_path, caplog, encoding):
-    file = tmp_path / "secret"
-    file.write_text(OLD, encoding)
-    with Members(tmp_path, "a") as members:
-        members.start("a", secret=file.read_bytes())
-        assert "byte order mark" not in caplog.text
-        assert members.connect("a", secret=file).kv.get("x") is None
-    assert f"{file} has a byte order mark" in caplog.text
+def test_a_secret_file_with_a_byte_order_mark_matches_its_bytes_and_its_text(tmp_path, encoding):
+    file, named = tmp_path / "secret", tmp_path / "named"
+    file.write_text(f"{OLD}\n", encoding, newline="\r\n")
+    named.write_text(_coterie.named_secret("ann", "coterie", OLD.encode()), encoding)
+    with Members(tmp_path, "a") as marked, Members(tmp_path, "b") as plain:
+        marked.start("a", secret=file)
+        for secret in (file, file.read_bytes().strip(), OLD.encode()):
+            assert marked.connect("a", secret=secret).kv.get("x") is None
+        assert is_refused(lambda: marked.connect("a", secret=NEW.encode()).kv.get("x"))
+        plain.start("b", secret=OLD.encode())
+        roles = plain.connect("b", secret=file).roles
+        roles.grant("ann", read="x")
+        roles.enable()
+        assert plain.connect("b", secret=named).kv.get("x") is None
+    with Members(tmp_path, "c") as stored:
+        stored.start("c", secret=file.read_bytes().strip())
+        assert stored.connect("c", secret=file).kv.get("x") is None
 
 
 def test_a_running_member_follows_its_secret_file_unless_that_is_unfit(tmp_path, capsys):
@@ -355,8 +364,6 @@ def test_errors_say_what_is_wrong_with_a_file(tmp_path: Path) -> None:
     (tmp_path / "wide.pem").write_text(root.read_text(), encoding="utf-16")
     defects: dict[str, tuple[Any, ...]] = {
         "encrypted.key: is encrypted": (certificate, tmp_path / "encrypted.key", root),
-        "marked.pem: has a byte-order mark": (tmp_path / "marked.pem", key, root),
-        "wide.pem: has a byte-order mark": (certificate, key, tmp_path / "wide.pem"),
         "a.der: is binary": (tmp_path / "a.der", key, root),
         "server.key: does not belong to the certificate": (certificate, server_only[1], root),
         "a.pem: the file contains no private key": (certificate, certificate, root),
@@ -368,7 +375,7 @@ def test_errors_say_what_is_wrong_with_a_file(tmp_path: Path) -> None:
                 members.connect("a", tls=tls)
         with pytest.raises(ConfigError, match=r"server\.pem: is for servers only"):
             members.start("a", tls=server_only)
-        members.start("a", tls=(certificate, key, root))
+        members.start("a", tls=(tmp_path / "marked.pem", key, tmp_path / "wide.pem"))
         with pytest.raises(AuthError, match=r"server\.pem: is for servers only"):
             members.connect("a", tls=server_only).members.list()
         members.start("b", tls=(root, tmp_path / "ca.key", root))
