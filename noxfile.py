@@ -536,24 +536,22 @@ def test_last_manual(shell: Shell) -> None:
 
 @check(TESTS, "nightly")
 def test_upgrade(shell: Shell) -> None:
-    """Open what each release has stored, and replace its members by ours. RELEASES="0.5.0 0.6.0" selects some."""
+    """Reopen the directories of each release, and replace the last one's members one by one. RELEASES="0.5.0" selects."""
     pytest(shell, "tests/python/test_stored_releases.py", is_quiet=True)
+    last = list(RELEASES)[-1]
     for release in settings("RELEASES") or reversed(RELEASES):
-        sources = export_release(shell, release)
-        # Before 0.5.0, members were an optional feature of a single crate.
-        has_feature = "member" in tomllib.loads((sources / "Cargo.toml").read_text("utf-8")).get(
-            "features", {}
-        )
-        program = build_member_tests(
-            shell,
-            f"--manifest-path={sources}/Cargo.toml",
-            f"--features={'member' if has_feature else ''}",
-            f"--target-dir={release_target(release)}",
-            # Members are fast enough without optimization, which halves the build time.
-            "--config=profile.test.opt-level=0",
-            '--config=profile.dev.package."*".opt-level=0',
-        )
-        upgrade_members(shell, program, f"{DEV_BUILD} --test member")
+        variables = {"COTERIE_PYTHON_BEFORE": str(ROOT / install_release(shell, release))}
+        pytest(shell, "tests/python/cluster/member/test_old_formats.py -k all_stopped", env=variables)
+        if release == last:
+            program = build_member_tests(
+                shell,
+                f"--manifest-path={export_release(shell, release)}/Cargo.toml",
+                f"--target-dir={release_target(release)}",
+                # Members are fast enough without optimization, which halves the build time.
+                "--config=profile.test.opt-level=0",
+                '--config=profile.dev.package."*".opt-level=0',
+            )
+            upgrade_members(shell, program, f"{DEV_BUILD} --test member")
 
 
 @check(MAIN, "nightly")
@@ -565,19 +563,13 @@ def test_next_format(shell: Shell) -> None:
 
 @check(TESTS, "nightly")
 def test_mixed(shell: Shell) -> None:
-    """Members, clients and workers of each release since 0.4.0 beside ours. MIXED_SEEDS=100 runs longer."""
-    releases = list(RELEASES)[list(RELEASES).index("0.4.0") :]
-    for python in settings("PYTHON_BEFORE") or [
-        install_release(shell, release) for release in reversed(releases)
-    ]:
+    """Members, clients and workers of the last release beside ours. MIXED_SEEDS=100 runs longer."""
+    for python in settings("PYTHON_BEFORE") or [install_release(shell, list(RELEASES)[-1])]:
         variables = {
             "COTERIE_PYTHON_BEFORE": str(ROOT / python),
             "COTERIE_MODEL_SEEDS": setting("MIXED_SEEDS", 10),
         }
         pytest(shell, "tests/releases/mixed", env=variables)
-    # This is the last release that cannot encrypt by a secret.
-    variables = {"COTERIE_PYTHON_0_3_0": install_release(shell, "0.3.0")}
-    pytest(shell, f"{WORKERS} tests/python/cluster/member/test_encryption.py", env=variables)
 
 
 def export_release(shell: Shell, release: str) -> Path:

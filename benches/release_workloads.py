@@ -25,10 +25,10 @@ Turns = Iterator[Callable[[], object]]
 VALUE = b"x" * 256
 
 
-def members(work: Callable[[Any], object], **settings: Any) -> Turns:
+def members(work: Callable[[Any], object]) -> Turns:
     with (
         tempfile.TemporaryDirectory() as folder,
-        coterie.Cluster(3, folder, processes=True, **settings) as cluster,
+        coterie.Cluster(3, folder, processes=True) as cluster,
     ):
         client = cluster.connect(timeout=30)
         client.kv["first"] = VALUE
@@ -120,8 +120,6 @@ WORKLOADS: dict[str, Callable[[], Turns]] = {
     "members: put and watch": lambda: members(put_and_watch),
     "members: 256 puts in flight": puts_in_flight,
     "members: put_many": lambda: members(put_many),
-    # Format 2 has no audit trail.
-    "members: put_many in format 2": lambda: members(put_many, format_version=2),
     "pool: map": lambda: pool(lambda workers: workers.map(square, range(500_000))),
     "pool: imap_unordered": lambda: pool(lambda workers: sum(workers.imap_unordered(square, range(100_000)))),
     "pool: apply": lambda: pool(lambda workers: [workers.apply(square, (n,)) for n in range(5000)]),

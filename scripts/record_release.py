@@ -354,33 +354,6 @@ def record_cluster(root: Path) -> None:
     (root / "cluster" / "addresses.json").unlink()
 
 
-def record_format_3(root: Path) -> None:
-    """Write the directory of a single member in the format before roles."""
-    settings = {"listen": "127.0.0.1:0", "secret": bytes(32), "format_version": 3, **SETTINGS}
-    with coterie.Member("n0", data_dir=root / "format-3" / "n0", **settings) as member:
-        write_first_half(member)
-        _taken = write_second_half(member)
-        with member.semaphore("seats", 2), member.rwlock("map").reading():
-            pass  # only to log the commands that are new in format 3
-        member.close()
-
-
-def record_format_6(root: Path) -> None:
-    """Write the directory of a single member in the format before batches."""
-    directory = root / "format-6"
-    cluster = coterie.Cluster(1, directory, format_version=6, advertise="127.0.0.1:0", **SETTINGS)
-    with cluster, cluster.connect(timeout=60) as client:
-        write_first_half(client)
-        write_since_format_6(client, cluster.url, directory / "secret", "snapshot")
-        _taken = write_second_half(client)
-        last_early_entry = client.status().last
-        write_since_format_6(client, cluster.url, directory / "secret", "log")
-        write_brief_key(client)
-        client.close()
-    check_snapshots(directory / "n0", last_early_entry)
-    (directory / "addresses.json").unlink()
-
-
 def write_local(directory: Path) -> None:
     """Fill a `local:` directory, and exit without closing it, as a killed script would."""
     url = f"local:{directory}"
@@ -670,8 +643,6 @@ def main() -> None:
     ledger.save(target / "ledger.jsonl")
     with tempfile.TemporaryDirectory() as root:
         record_cluster(Path(root))
-        record_format_3(Path(root))
-        record_format_6(Path(root))
         record_local(Path(root))
         pack(Path(root), target / "members.tar.xz")
     # Last, because the workers of tasks cannot be forked once scikit-learn has started its threads.

@@ -99,8 +99,8 @@ pub(super) fn failure(py: Python<'_>, failure: &ClientFailure) -> PyErr {
         ) => with_fields::<CompactedError>(py, &message, |fields| fields.set_item("revision", revision)),
         ClientFailure::Refused(StoreRefusal::Malformed) => {
             let message = format!(
-                "{message} for the members, or needs a later format: upgrade those that run an earlier release, and start \
-             none with a lower `format_version`"
+                "{message} for the members, or the cluster is in a format below 9: start all members on 0.9.0 or later, \
+                 without `format_version`"
             );
             with_refusal::<RequestError>(py, &message, "unsupported")
         }

@@ -48,11 +48,11 @@ class Release:
     #: Of the cluster: the revisions in which "plain/changed" was created and last set, and in which "plain/late" was
     #: set; then the token that the fence has seen last.
     cluster: tuple[int, int, int, int]
-    #: The same of the single member in format 3.
-    format_3: tuple[int, int, int, int]
+    #: The same of the single member in format 3, which is recorded up to 0.9.0.
+    format_3: tuple[int, int, int, int] | None
     audit_summary: str
     pickled_values: int = 152
-    #: The same of the single member in format 6, which is recorded since 0.5.0.
+    #: The same of the single member in format 6, which is recorded from 0.5.0 to 0.9.0.
     format_6: tuple[int, int, int, int] | None = None
     #: The same of the `local:` directory, which is recorded since 0.7.0.
     local: tuple[int, int, int, int] | None = None
@@ -220,7 +220,8 @@ class Opened:
 
 
 BACKUPS = ["full backup", "differential", "archive"]
-SOURCES = [(release, source) for release in RELEASES for source in ["members", "format 3", *BACKUPS]]
+SOURCES = [(release, source) for release in RELEASES for source in ["members", *BACKUPS]]
+SOURCES += [(release, "format 3") for release in RELEASES if release.format_3]
 SOURCES += [(release, "format 6") for release in RELEASES if release.format_6]
 SOURCES += [(release, "local") for release in RELEASES if release.local]
 

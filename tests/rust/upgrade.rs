@@ -1,5 +1,5 @@
 //! Upgrades from one release to the next. Data of version 1 can be read by this build, and by a build with a
-//! raised version (`make test-upgrade`). Data of a later version is refused with an error that names the
+//! raised version (`make test-next-format`). Data of a later version is refused with an error that names the
 //! cause.
 //!
 //! `tests/data/member-v1.json` has the files that a member of version 1 leaves on its disk: its write-ahead

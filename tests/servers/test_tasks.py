@@ -1,6 +1,4 @@
-"""Workers run on stores that lack some requests of a batch, and report to Sentry."""
-
-import contextlib
+"""Workers run on etcd, which lacks some requests of a batch, and report to Sentry."""
 
 import pytest
 
@@ -10,18 +8,10 @@ from support.programs import read_program
 from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
 
 
-@pytest.fixture(params=["etcd", 5, 6, 8])
-def client(request, tmp_path):
-    """A client of etcd, or of a member with an earlier format."""
-    with contextlib.ExitStack() as stack:
-        if request.param == "etcd":
-            url = request.getfixturevalue("servers")("etcd").url
-        else:
-            member = coterie.Member(
-                "a", listen="127.0.0.1:0", data_dir=tmp_path, format_version=request.param
-            )
-            url = stack.enter_context(member).url
-        yield stack.enter_context(coterie.connect(url, timeout=30))
+@pytest.fixture
+def client(servers):
+    with coterie.connect(servers("etcd").url, timeout=30) as client:
+        yield client
 
 
 def test_jobs_share_a_process(client):

@@ -161,7 +161,7 @@ def _add_settings(command: Parser) -> None:
     command.add_argument(
         "--format-version",
         type=whole_number,
-        help="the newest version of the network and file formats that this member writes; by default the version of this release",
+        help="the newest version of the network and file formats that this member writes, at least 9; by default the version of this release",
     )
     command.add_argument(
         "--audit",

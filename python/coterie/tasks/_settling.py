@@ -239,7 +239,7 @@ class Settler:
         """Store results and remove their jobs in few transactions. Return the tries for which that has worked."""
         finished: set[Try] = set()
         for batch in _split_into_batches(endings):
-            # `_finish` deals with whatever goes wrong: a full store, an outage, a lost item, or an old member.
+            # `_finish` deals with whatever goes wrong: a full store, an outage, or a lost item.
             with contextlib.suppress(RequestError, *OUTAGES):
                 steps = [self._store.step_to_keep("result", it.attempt.job, end.result) for it, end in batch]
                 if self._store.keeps_history:

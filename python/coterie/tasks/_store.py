@@ -415,7 +415,7 @@ class JobStore:
         try:
             space.quota = json.loads(context.core.report(NO_RECORDS, context.timeout))["quota"]
             space.free = space.quota - context.status(context.timeout).bytes
-        except RequestError:  # other backends and older members do not report their quota
+        except RequestError:  # other backends do not report their quota
             space.free = inf
         space.measured = time.monotonic()
         space.written = 0

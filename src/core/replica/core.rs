@@ -602,7 +602,7 @@ impl Replica {
             return;
         }
         let known = self.settings.semantics;
-        let next = self.releases.next((self.id(), known), self.raft.membership());
+        let next = self.releases.next(self.id(), &self.settings, self.raft.membership());
         let next = next.or_else(|| self.releases.later(known).filter(|_| mutant!(self, UpgradeOfAMajority)));
         let quota = self.releases.quota_to_set(next);
         // Wait until an entry of this term is applied. Unapplied entries of earlier terms may still change

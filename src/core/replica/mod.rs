@@ -26,7 +26,7 @@
 //!
 //! **Releases.** The meaning of commands may change from one release to the next. A log entry switches the
 //! cluster to a new version of these semantics. The leader proposes that entry once every member, including
-//! learners, has reported that it supports the version.
+//! learners, is known to support the version.
 //!
 //! **Waiting.** The result of a command may come with a later entry: a client that queues for a lock is
 //! answered when it gets the lock. The client waits at the member to which it sent the command. That member

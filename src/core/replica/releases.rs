@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use super::ReplicaSettings;
 use crate::base::id::NodeId;
 use crate::base::time::Instant;
 use crate::raft::Membership;
@@ -25,11 +26,17 @@ pub(super) struct MemberReleases {
 
 impl MemberReleases {
     /// Returns the newest version of the semantics that all members support, if it is later than the current version. A
-    /// member that has reported nothing is assumed to support only version 1.
-    pub(super) fn next(&self, (own, known): (NodeId, u16), membership: &Membership) -> Option<u16> {
-        let known = self.later(known)?;
+    /// member that has reported nothing is assumed to support [`ReplicaSettings::semantics_min`].
+    pub(super) fn next(
+        &self,
+        own: NodeId,
+        settings: &ReplicaSettings,
+        membership: &Membership,
+    ) -> Option<u16> {
+        let known = self.later(settings.semantics)?;
         let others = membership.each().filter(|id| *id != own);
-        let all = others.map(|id| self.known.get(&id).copied().unwrap_or(1)).fold(known, u16::min);
+        let all =
+            others.map(|id| *self.known.get(&id).unwrap_or(&settings.semantics_min)).fold(known, u16::min);
         // With an empty membership, "all members agree" would be vacuously true.
         (all > self.present && !membership.is_empty()).then_some(all)
     }
@@ -61,22 +68,45 @@ mod tests {
 
     const OWN: NodeId = NodeId(1);
 
+    fn knowing(semantics: u16) -> ReplicaSettings {
+        ReplicaSettings { semantics, ..ReplicaSettings::default() }
+    }
+
+    #[test]
+    fn a_silent_member_is_assumed_to_support_the_oldest_version_that_may_connect() {
+        let releases = MemberReleases { present: 1, ..MemberReleases::default() };
+        let settings = ReplicaSettings { semantics_min: 9, ..knowing(10) };
+        assert_eq!(releases.next(OWN, &settings, &Membership::of([OWN, NodeId(2)])), Some(9));
+    }
+
     #[test]
     fn later_semantics_wait_for_every_member_observers_included() {
         let mut releases = MemberReleases::default();
         let membership = Membership::new([(OWN, 1), (NodeId(2), 1)], [NodeId(3)]);
         releases.known.insert(NodeId(2), 2);
         releases.known.insert(NodeId(3), 2);
-        assert_eq!(releases.next((OWN, 2), &membership), None, "the application has reported no semantics");
+        assert_eq!(
+            releases.next(OWN, &knowing(2), &membership),
+            None,
+            "the application has reported no semantics"
+        );
         releases.present = 1;
-        assert_eq!(releases.next((OWN, 2), &membership), Some(2));
-        assert_eq!(releases.next((OWN, 1), &membership), None, "this member keeps a downgrade possible");
+        assert_eq!(releases.next(OWN, &knowing(2), &membership), Some(2));
+        assert_eq!(
+            releases.next(OWN, &knowing(1), &membership),
+            None,
+            "this member keeps a downgrade possible"
+        );
         releases.known.insert(NodeId(3), 1);
-        assert_eq!(releases.next((OWN, 2), &membership), None, "an observer went back");
-        assert_eq!(releases.next((OWN, 2), &Membership::of([OWN, NodeId(2)])), Some(2));
+        assert_eq!(releases.next(OWN, &knowing(2), &membership), None, "an observer went back");
+        assert_eq!(releases.next(OWN, &knowing(2), &Membership::of([OWN, NodeId(2)])), Some(2));
         let with_unknown = Membership::of([OWN, NodeId(9)]);
-        assert_eq!(releases.next((OWN, 2), &with_unknown), None, "an unknown member may run an old release");
+        assert_eq!(
+            releases.next(OWN, &knowing(2), &with_unknown),
+            None,
+            "an unknown member may run an old release"
+        );
         releases.present = 2;
-        assert_eq!(releases.next((OWN, 2), &Membership::of([OWN])), None);
+        assert_eq!(releases.next(OWN, &knowing(2), &Membership::of([OWN])), None);
     }
 }

@@ -29,6 +29,9 @@ pub struct ReplicaSettings {
     /// it lower than this build supports if you may need to downgrade to an earlier release. Default: the
     /// newest version that this build supports.
     pub semantics: u16,
+    /// The version of the semantics that every member supports, because the transport refuses older ones. The cluster
+    /// switches to it even while a member is down. Default 1.
+    pub semantics_min: u16,
     /// The bug that a test has injected, if any.
     #[cfg(feature = "mutants")]
     pub mutant: Option<ReplicaMutant>,
@@ -74,6 +77,7 @@ impl Default for ReplicaSettings {
             grace: Some(Duration::from_millis(30)),
             history: Some(Duration::from_secs(60 * 60)),
             semantics: SEMANTICS,
+            semantics_min: 1,
             #[cfg(feature = "mutants")]
             mutant: None,
         }

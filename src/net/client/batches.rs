@@ -12,12 +12,11 @@ use hashbrown::HashTable;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::calls::{CallHandler, CallResult, ClientInner, CommandQueue, PendingCommand};
-use super::compat::BatchSupport;
 use super::{Client, ClientFailure, OnDone};
 use crate::system::locked;
 
 /// The maximum size of a batch. It is small because a member serves no other request while it applies a batch.
-pub(super) const BATCH_BYTES_MAX: usize = 64 << 10;
+const BATCH_BYTES_MAX: usize = 64 << 10;
 /// A wave takes no more batches once it has this many keys. A member applies all the batches that it has received before
 /// it sends its next heartbeat.
 const WAVE_KEYS: usize = 8192;
@@ -35,32 +34,17 @@ impl Client {
     /// If some items fail, the rest are still set, and `done` gets the error of the first failed item in `items`.
     /// Each wave of batches has the whole `timeout`.
     pub fn put_many(&self, items: Vec<(Bytes, Bytes)>, timeout: Duration, done: impl OnDone<Revision>) {
-        let inner = Arc::clone(&self.inner);
-        let done = Box::new(done);
-        let BatchSupport { bytes_max, test_at } = *locked(&inner.batches);
-        if items.len() < 2 || self.inner.now() < test_at {
-            return inner.put_all(items, bytes_max, timeout, done);
-        }
-        self.inner.test_batches(self.inner.now() + timeout, move |tested| match tested {
-            Ok(bytes_max) => inner.put_all(items, bytes_max, timeout, done),
-            Err(failure) => done(Err(failure)),
+        let waves = waves_of(batches_of(items));
+        self.inner.put_next_wave(Outcome {
+            waves,
+            timeout,
+            done: Some(Box::new(done)),
+            ..Outcome::default()
         });
     }
 }
 
 impl ClientInner {
-    /// Sends the items in batches of at most `bytes_max` bytes.
-    fn put_all(
-        self: &Arc<Self>,
-        items: Vec<(Bytes, Bytes)>,
-        bytes_max: usize,
-        timeout: Duration,
-        done: CallHandler<Revision>,
-    ) {
-        let waves = waves_of(batches_of(items, bytes_max));
-        self.put_next_wave(Outcome { waves, timeout, done: Some(done), ..Outcome::default() });
-    }
-
     /// Sends the batches of the next wave concurrently. If none is left, reports the outcome.
     fn put_next_wave(self: &Arc<Self>, mut outcome: Outcome) {
         let Some(wave) = outcome.waves.pop_front() else { return outcome.report() };
@@ -71,7 +55,7 @@ impl ClientInner {
         let outcome = Arc::new(Mutex::new(outcome));
         for (position, batch) in (sent..).zip(wave) {
             let count = batch.len();
-            // A single item is sent as a plain put, which all members support and which has the usual size limit.
+            // A single item is sent as a plain put, which has the usual size limit.
             let command = match <[_; 1]>::try_from(batch) {
                 Ok([(key, value)]) => StoreCommand::Put(Put::new(key, value)),
                 Err(batch) => StoreCommand::PutMany(batch),
@@ -88,15 +72,15 @@ impl ClientInner {
     }
 }
 
-/// Splits items into batches of at most `bytes_max` bytes, or of one item.
-fn batches_of(items: Vec<(Bytes, Bytes)>, bytes_max: usize) -> impl Iterator<Item = PutBatch> {
+/// Splits items into batches of at most [`BATCH_BYTES_MAX`], or of one item.
+fn batches_of(items: Vec<(Bytes, Bytes)>) -> impl Iterator<Item = PutBatch> {
     let mut items = items.into_iter().peekable();
     std::iter::from_fn(move || {
         let first = items.next()?;
         let mut bytes = weight(&first);
         let mut fits = |item: &_| {
             bytes += weight(item);
-            bytes <= bytes_max
+            bytes <= BATCH_BYTES_MAX
         };
         let rest = std::iter::from_fn(|| items.next_if(&mut fits));
         Some(std::iter::once(first).chain(rest).collect())
@@ -136,13 +120,13 @@ pub(super) fn item_of(command: &StoreCommand) -> Option<(Bytes, Bytes)> {
 }
 
 /// Removes the first command of a queue. Consecutive puts with about the same deadline become one batch.
-pub(super) fn next_command(queue: &mut CommandQueue, bytes_max: usize) -> Option<PendingCommand> {
+pub(super) fn next_command(queue: &mut CommandQueue) -> Option<PendingCommand> {
     let first = queue.front()?.deadline;
     let mut bytes = 0;
     let fits = |pending: &&PendingCommand| {
         let Some(item) = &pending.put else { return false };
         bytes += weight(item);
-        bytes <= bytes_max && (first..=first + DEADLINE_SPREAD).contains(&pending.deadline)
+        bytes <= BATCH_BYTES_MAX && (first..=first + DEADLINE_SPREAD).contains(&pending.deadline)
     };
     let count = queue.iter().take_while(fits).count();
     if count < 2 {
@@ -227,7 +211,7 @@ mod tests {
     #[test]
     fn many_keys_are_sent_in_waves_of_a_bounded_size() {
         let items = (0..100_000).map(|number: u32| (Bytes::from(number.to_string()), Bytes::new())).collect();
-        let waves = waves_of(batches_of(items, BATCH_BYTES_MAX));
+        let waves = waves_of(batches_of(items));
         let sizes: Vec<usize> = waves.iter().map(|wave| wave.iter().map(Vec::len).sum()).collect();
         assert_eq!(sizes.iter().sum::<usize>(), 100_000);
         assert!(sizes.iter().all(|size| *size < WAVE_KEYS + BATCH_BYTES_MAX / ITEM_WEIGHT), "{sizes:?}");

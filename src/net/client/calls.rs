@@ -6,7 +6,6 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::base::id::NodeId;
 use coterie_core::base::time::Instant;
 use coterie_core::base::wire::{Decode, Encode};
 use coterie_core::replica::asks::{self, MemberRequest, MemberResult, ReplicaError};
@@ -14,7 +13,6 @@ use coterie_core::replica::{Consistency, SessionId, SessionStamp};
 use coterie_core::store::{self, Put, Revision, StoreAnswer, StoreCommand, StoreQuery};
 
 use super::batches;
-use super::compat::BatchSupport;
 use super::holders::HolderLocks;
 use super::leases::LeaseRenewer;
 use super::stamps::Stamps;
@@ -52,9 +50,6 @@ pub struct ClientInner {
     pub(super) leases: Arc<LeaseRenewer>,
     pub(super) holder: Mutex<HolderLocks>,
     closed: AtomicBool,
-    /// The latest member that did not support the request types that are newer than Coterie's first release.
-    pub(super) first_release: Mutex<Option<NodeId>>,
-    pub(super) batches: Mutex<BatchSupport>,
     /// The latest revision in any answer so far.
     seen: AtomicU64,
     /// The number of watches created so far, used to number the next watch.
@@ -154,8 +149,6 @@ impl Client {
             leases: Arc::default(),
             holder: Mutex::default(),
             closed: AtomicBool::new(false),
-            first_release: Mutex::default(),
-            batches: Mutex::default(),
             seen: AtomicU64::new(0),
             watches: AtomicU64::new(0),
             why: OnceLock::new(),
@@ -401,7 +394,6 @@ impl ClientInner {
                 sessions.is_held = true;
                 drop(sessions);
                 self.transport.note_hold();
-                self.test_batches_if_due();
             }
             ClientSessions { current: Some(stamps), .. } if stamps.span() < SPAN_MAX => {
                 // The lock is released before the command is sent, because a transport may call back at once.
@@ -422,7 +414,6 @@ impl ClientInner {
 
     /// Sends the queued commands, in the order in which they were submitted.
     fn send_queued(self: &Arc<Self>) {
-        let bytes_max = locked(&self.batches).bytes_max;
         loop {
             // Lock again for each command, because sending may run a callback that changes the sessions.
             let mut sessions = locked(&self.sessions);
@@ -434,7 +425,7 @@ impl ClientInner {
                 return self.open_another(sessions, rest);
             }
             // Without a queue, other threads send commands directly, so remove the queue only when it is empty.
-            let Some(waiting) = batches::next_command(queue, bytes_max) else {
+            let Some(waiting) = batches::next_command(queue) else {
                 sessions.queue = None;
                 return;
             };
@@ -647,6 +638,7 @@ fn backoff(refusals: u32) -> Duration {
 mod tests {
     use super::*;
     use crate::client::{AnswerHandler, now};
+    use coterie_core::base::id::NodeId;
 
     /// A transport that passes each request to a function.
     struct FakeMember<F>(F);

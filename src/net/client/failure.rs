@@ -70,11 +70,6 @@ impl ClientFailure {
         Self::Unavailable(format!("no majority of the members answered in time: {why}"))
     }
 
-    /// Whether the members do not know the request. A store reports an unknown command or query as malformed.
-    pub const fn is_unsupported(&self) -> bool {
-        matches!(self, Self::Unsupported | Self::Refused(StoreRefusal::Malformed))
-    }
-
     /// Whether a member is overloaded, but may have room for the request in a moment.
     pub(super) fn is_brief_overload(&self) -> bool {
         matches!(self, Self::Overloaded { limit } if is_transient(limit))

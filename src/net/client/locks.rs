@@ -11,7 +11,6 @@ use coterie_core::base::time::Instant;
 use coterie_core::store::{CommandOutcome, LeaseId, LockKind, Revision, StoreCommand, StoreRefusal};
 
 use super::calls::{CallHandler, CallResult, ClientInner};
-use super::compat::{first_release_acquire, is_unsupported};
 use super::leases::{LeaseClaim, LeaseKind};
 use super::{Client, ClientFailure, Lost, OnDone};
 use crate::system::locked;
@@ -48,7 +47,6 @@ pub struct HeldLock {
 pub struct Acquisition {
     inner: Arc<ClientInner>,
     acquire: AcquireOptions,
-    begun: Instant,
     deadline: Instant,
     progress: Mutex<AcquireState>,
 }
@@ -76,15 +74,11 @@ const TRIES_RESET_AFTER: Duration = Duration::from_secs(1);
 /// The timeout of one request to release a lock or a place in its queue.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The delay before retrying a failed acquisition or release, or a command that the members do not support yet.
+/// The delay before retrying a failed acquisition or release.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The longest time that the client waits for a member's answer after the caller's own wait is over.
 const LAST_ANSWER_MAX: Duration = Duration::from_secs(5);
-
-/// How long the client retries a command that the members do not recognize, before it reports an error. A new
-/// cluster takes a moment to learn that all its members support the command.
-const UNKNOWN_FOR: Duration = Duration::from_secs(1);
 
 impl Client {
     /// Acquires a lock. `done` receives the held lock, or `None` if the lock is held elsewhere and `wait` is
@@ -104,7 +98,6 @@ impl Client {
             // deadline has passed at some member.
             deadline: if acquire.wait { Instant::NEVER } else { self.inner.now() + acquire.timeout },
             acquire,
-            begun: self.inner.now(),
             progress: Mutex::new(progress),
         });
         acquisition.begin();
@@ -218,36 +211,9 @@ impl Acquisition {
         progress.tries += 1;
         let wait = self.acquire.wait && !progress.is_timed_out;
         drop(progress);
-        let fallback = first_release_acquire(&self.acquire, lease, wait);
-        let has_fallback = fallback.is_some();
-        let fallback = fallback.filter(|_| self.inner.is_of_first_release());
-        let is_fallback = fallback.is_some();
-        let command = fallback.unwrap_or(StoreCommand::AcquireFor { lock_kind, name, lease, value, wait });
+        let command = StoreCommand::AcquireFor { lock_kind, name, lease, value, wait };
         let this = Arc::clone(self);
-        self.inner.command(&command, self.deadline, move |answer| {
-            if is_unsupported(&answer) && !has_fallback {
-                this.await_upgrade(lease);
-            } else if is_unsupported(&answer) && !is_fallback {
-                this.inner.assume_first_release();
-                this.queue(lease);
-            } else {
-                this.answered(lease, answer);
-            }
-        });
-    }
-
-    /// Retries an acquire command that the members do not recognize. Fails after [`UNKNOWN_FOR`].
-    fn await_upgrade(self: &Arc<Self>, lease: LeaseId) {
-        if self.inner.now() - self.begun < UNKNOWN_FOR {
-            let this = Arc::clone(self);
-            return self.inner.run_later(RETRY_DELAY, move |_| this.queue(lease));
-        }
-        self.claim(lease).leave();
-        self.finish(Err(ClientFailure::Rejected(
-            "read-write locks and semaphores need format 3 on every member: upgrade the members that run an \
-             earlier release, and start none with a lower `format_version`"
-                .to_owned(),
-        )));
+        self.inner.command(&command, self.deadline, move |answer| this.answered(lease, answer));
     }
 
     fn answered(self: &Arc<Self>, lease: LeaseId, answer: CallResult) {

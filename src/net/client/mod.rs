@@ -26,7 +26,7 @@
 
 mod batches;
 mod calls;
-mod compat;
+mod deadlines;
 mod failure;
 mod holders;
 mod leases;

@@ -17,7 +17,6 @@ use coterie_core::store::{
 };
 
 use super::calls::{CallHandler, CallResult, ClientInner};
-use super::compat::is_unsupported;
 use super::{Client, ClientFailure, OnDone};
 use crate::system::locked;
 
@@ -208,23 +207,21 @@ impl Watcher {
         }
     }
 
-    /// Asks for events. With `wait`, the member answers once there are events. If both the member and the transport
-    /// support subscriptions, the member then pushes each further batch without another request.
+    /// Asks for events. With `wait`, the member answers once there are events. If the transport
+    /// supports subscriptions, the member then pushes each further batch without another request.
     fn ask(self: &Arc<Self>, wait: bool) {
-        self.ask_or_subscribe(wait, wait && !self.inner.is_of_first_release());
+        self.ask_or_subscribe(wait, wait);
     }
 
     fn ask_or_subscribe(self: &Arc<Self>, wait: bool, subscribe: bool) {
         let from = locked(&self.progress).next;
-        // `places` requests events for lock and election queues. Coterie's first release always sends them.
-        let places = self.query.places || self.inner.is_of_first_release();
         // The callback holds only a weak reference to the watch. If the watch is dropped, the current request
         // is its last one.
         let this: Weak<Self> = Arc::downgrade(self);
         // Given a start revision, any member can serve the watch, because every member eventually applies all events.
         // Without one, the watch needs the current revision, which only a quorum or a leader with a lease can confirm.
         let consistency = if from.is_some() { Consistency::Stale } else { Consistency::Lease };
-        let mut watch = WatchQuery { places, ..self.query.clone() };
+        let mut watch = self.query.clone();
         watch.from = from.unwrap_or(0);
         watch.wait = wait && from.is_some();
         if subscribe && from.is_some() && self.subscribe(&watch) {
@@ -237,11 +234,7 @@ impl Watcher {
         );
         self.inner.query(&StoreQuery::Watch(watch), consistency, deadline, move |answer| {
             let Some(this) = this.upgrade() else { return };
-            // Even Coterie's first release supports requests with `places` set. If one is refused, the error is real.
-            if is_unsupported(&answer) && !places {
-                this.inner.assume_first_release();
-                this.ask(wait);
-            } else if let Some(wait) = this.answered(wait, answer) {
+            if let Some(wait) = this.answered(wait, answer) {
                 this.ask(wait);
             }
         });
@@ -266,11 +259,6 @@ impl Watcher {
                     return true;
                 }
                 *events = std::mem::take(&mut pieces);
-            }
-            if is_unsupported(&answer) {
-                this.inner.assume_first_release();
-                this.ask(true);
-                return false;
             }
             if answer.as_ref().is_err_and(ClientFailure::is_brief_overload) {
                 // Switch to a plain request, because plain requests back off and retry, and subscriptions do not.

@@ -7,10 +7,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use coterie_core::base::wal;
-use coterie_core::base::wire::{VERSION, VERSION_MIN};
+use coterie_core::base::wire::{PROTOCOL_MIN, VERSION};
 use coterie_core::raft::{self, InvalidSetting, LeaderLease};
 use coterie_core::replica::ReplicaSettings;
-use coterie_core::store::{self, CALLERS_FROM};
+use coterie_core::store;
 use coterie_macros::Settings;
 
 use crate::rpc::{Pem, Secret, SecretTls, Tls};
@@ -211,11 +211,13 @@ impl Config {
         ensure(self.history_bytes.is_none() || self.history.is_some(), "history_bytes", complaint)?;
         let Self { segment_bytes, format_version: format, .. } = *self;
         ensure(SEGMENT_BYTES.contains(&segment_bytes), "segment_bytes", "must be from 64 KiB to 4 GiB")?;
-        let complaint = format!("this release knows the formats {VERSION_MIN} to {VERSION}, not {format}");
-        ensure((VERSION_MIN..=VERSION).contains(&format), "format_version", complaint)?;
+        ensure(format <= VERSION, "format_version", format!("must be at most {VERSION}, not {format}"))?;
+        let complaint = format!(
+            "must be at least {PROTOCOL_MIN}, not {format}: leave it out, and the member converts its directory. To \
+             stay in format {format}, keep release 0.9.0"
+        );
+        ensure(format >= PROTOCOL_MIN, "format_version", complaint)?;
         let credentials = self.credentials()?;
-        let complaint = format!("needs format {CALLERS_FROM}, but `format_version` is lower");
-        ensure(self.audit.is_none() || format >= CALLERS_FROM, "audit", complaint)?;
         let replica = self.replica();
         replica.check()?;
         Ok((replica, credentials))
@@ -283,7 +285,14 @@ impl Config {
         };
         let semantics = self.format_version.min(store::SEMANTICS);
         let Self { grace, history, .. } = *self;
-        ReplicaSettings { raft, grace, history, semantics, ..ReplicaSettings::default() }
+        ReplicaSettings {
+            raft,
+            grace,
+            history,
+            semantics,
+            semantics_min: PROTOCOL_MIN,
+            ..ReplicaSettings::default()
+        }
     }
 
     fn is_on_loopback(&self) -> Result<bool, ConfigError> {

@@ -19,10 +19,9 @@ use coterie_core::base::protocol::PeerLink;
 use coterie_core::base::random::Random;
 use coterie_core::base::time::Instant;
 use coterie_core::base::wire::frame::{self, Frame};
-use coterie_core::base::wire::{Encode, Malformed, VERSION_MIN};
+use coterie_core::base::wire::{Encode, Malformed, PROTOCOL_MIN};
 use coterie_core::raft::Membership;
 use coterie_core::replica::{ConnectionEnd, ReplicaMessage};
-use coterie_core::store::{AGREED_TIME_FROM, LOGGED_QUOTA_FROM};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
@@ -100,8 +99,6 @@ struct DialledPeer {
     refuses: Cell<bool>,
     /// The version that was agreed on for this connection.
     version: Cell<u16>,
-    /// See [`Agreement::can_witness`].
-    can_witness: Cell<bool>,
     /// Whether a test has cut the peer off: messages in both directions are dropped silently.
     cut: Cell<bool>,
     /// Interrupts the pause before the next attempt to dial, or closes the connection if the peer has restarted.
@@ -212,7 +209,7 @@ impl MemberNetwork {
             own: RefCell::new(own),
             config: config.clone(),
             versions: RefCell::default(),
-            version_min: Cell::new(VERSION_MIN),
+            version_min: Cell::new(PROTOCOL_MIN),
             identity: Cell::new(0),
             secret,
             tls,
@@ -243,31 +240,23 @@ impl MemberNetwork {
     pub(super) fn send(&self, to: NodeId, priority: Priority, message: &ReplicaMessage) {
         let by_id = self.by_id.borrow();
         let Some(peer) = by_id.get(&to).filter(|peer| peer.up.get() && !peer.cut.get()) else { return };
-        // Do not send a message type that the peer does not support, because the peer would close the connection.
-        let is_known = match message {
-            ReplicaMessage::HalfClosed(_) => peer.can_witness.get(),
-            ReplicaMessage::AskClock { .. } | ReplicaMessage::Clock { .. } => {
-                peer.version.get() >= AGREED_TIME_FROM
-            }
-            _ => true,
-        };
-        if is_known && !peer.send(priority, MESSAGE, message) {
+        if !peer.send(priority, MESSAGE, message) {
             Counters::count(&self.shared.counters.dropped);
         }
     }
 
-    /// Returns whether a peer is connected and supports [`ReplicaMessage::Transfer`].
+    /// Returns whether a peer is connected, and so can receive a [`ReplicaMessage::Transfer`].
     pub(super) fn takes_transfers(&self, peer: NodeId) -> bool {
-        self.by_id.borrow().get(&peer).is_some_and(|peer| peer.up.get() && peer.can_witness.get())
+        self.by_id.borrow().get(&peer).is_some_and(|peer| peer.up.get())
     }
 
     /// Returns the newest version that this member and all the given members can read. A member that has not
-    /// connected since this member started is assumed to know only the oldest supported version.
+    /// connected since this member started is assumed to know only the oldest version that may connect.
     pub(super) fn version_of_all(&self, members: impl IntoIterator<Item = NodeId>) -> u16 {
         let own = self.own.borrow().id;
         let versions = self.versions.borrow();
         let others = members.into_iter().filter(|id| *id != own);
-        let spoken = others.map(|id| versions.get(&id).map_or(VERSION_MIN, |(version, _)| *version));
+        let spoken = others.map(|id| versions.get(&id).map_or(PROTOCOL_MIN, |(version, _)| *version));
         spoken.fold(self.config.format_version, u16::min)
     }
 
@@ -554,7 +543,6 @@ impl MemberNetwork {
         // Drop the messages queued for the previous connection, which may be encoded in another version.
         peer.out.clear();
         peer.version.set(version);
-        peer.can_witness.set(agreement.can_witness);
         self.send_initial_quota(peer);
         peer.up.set(true);
         self.by_id.borrow_mut().insert(id, Rc::clone(peer));
@@ -597,8 +585,6 @@ impl MemberNetwork {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            // Always report a grace period, because a member of release 0.4.0 extends that of its own clients only if
-            // all its peers report one.
             out.push(Priority::Urgent, |out| ping(version, Some(self.config.grace.unwrap_or_default()), out));
         }
     }
@@ -612,9 +598,7 @@ impl MemberNetwork {
     }
 
     fn send_initial_quota(&self, peer: &DialledPeer) {
-        if peer.version.get() >= LOGGED_QUOTA_FROM {
-            peer.send(Priority::Urgent, INITIAL_QUOTA, &self.initial_quota.get());
-        }
+        peer.send(Priority::Urgent, INITIAL_QUOTA, &self.initial_quota.get());
     }
 
     /// Accepts connections, and serves each in a task of its own.
@@ -863,7 +847,7 @@ impl MemberNetwork {
             INITIAL_QUOTA => self.report(MemberInput::InitialQuota(from, frame.decode()?)),
             PING => {
                 self.report(MemberInput::Heard(from));
-                // Pings from earlier releases, and pings that acknowledge progress, have no payload.
+                // Pings that acknowledge progress have no payload.
                 if let Ok(grace) = frame.decode() {
                     self.report(MemberInput::PeerGrace(from, grace));
                 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::base::id::NodeId;
-use coterie_core::base::wire::{Decode, Encode, Malformed, VERSION_MIN, WireReader};
+use coterie_core::base::wire::{Decode, Encode, Malformed, PROTOCOL_MIN, WireReader};
 use coterie_core::replica::ConnectionTerms;
 use coterie_macros::Wire;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -61,13 +61,10 @@ pub struct Agreement {
     /// [`REPLY_PAYLOAD_MAX`](super::REPLY_PAYLOAD_MAX) bytes, and can receive watch events in pieces. Clients of
     /// earlier releases cannot.
     pub reads_large_replies: bool,
-    /// Whether the other end is a member that can be a *witness*: the second member to which a client of 0.5.0 ties
-    /// its leases. Members of earlier releases cannot be witnesses.
-    pub can_witness: bool,
     /// What the end of the connection says about a client.
     pub terms: ConnectionTerms,
     /// The [identity](coterie_core::store::Store::identity) of the accepting end's cluster. It is 0 if that member has
-    /// not learned it yet, or is of an earlier release.
+    /// not learned it yet.
     pub identity: u64,
 }
 
@@ -108,7 +105,11 @@ pub enum HandshakeRefusal {
     #[tag(1)]
     OtherCluster,
     /// There is no version that both ends know.
-    #[error("the refusing end knows the protocol versions {min} to {max}")]
+    #[error(
+        "the formats differ, and the refusing end speaks {min} to {max}. If the other end runs a release before 0.7.0, or \
+         has a `format_version` below 9: upgrade the cluster and its clients to 0.9.0 first, without that option, or stop \
+         all members and start them on this release"
+    )]
     #[tag(2)]
     Version {
         /// The oldest version that the refusing end knows.
@@ -223,6 +224,7 @@ struct WireHello {
     hello: Hello,
     reads_parts: LaterField<bool>,
     reads_large_replies: LaterField<bool>,
+    /// Always true. Without it, a member of 0.9.0 forwards no transfer of the leadership.
     can_witness: LaterField<bool>,
     /// See [`NetworkStream::route`].
     route: LaterField<Option<u32>>,
@@ -361,7 +363,7 @@ fn transcript<'a>(dialling: &'a [u8], accepting: &'a [u8], binding: Option<&'a [
 impl WireHello {
     fn new(hello: Hello, version: u16, secret: Option<&Secret>, route: Option<u32>) -> io::Result<Self> {
         Ok(Self {
-            version_min: VERSION_MIN,
+            version_min: PROTOCOL_MIN,
             version_max: version,
             proves: secret.is_some(),
             challenge: Bytes::copy_from_slice(&random_bytes::<CHALLENGE>()?),
@@ -377,8 +379,8 @@ impl WireHello {
 
     /// Returns a reason to refuse the other end based on its hello alone, if there is one.
     fn refusal(&self, cluster: &str, version: u16, secret: Option<&Secret>) -> Option<HandshakeRefusal> {
-        if self.version_max < VERSION_MIN || self.version_min > version {
-            return Some(HandshakeRefusal::Version { min: VERSION_MIN, max: version });
+        if self.version_max < PROTOCOL_MIN || self.version_min > version {
+            return Some(HandshakeRefusal::Version { min: PROTOCOL_MIN, max: version });
         }
         if self.hello.cluster != cluster {
             return Some(HandshakeRefusal::OtherCluster);
@@ -394,7 +396,6 @@ impl WireHello {
             version: version.min(self.version_max),
             reads_parts: self.reads_parts.0,
             reads_large_replies: self.reads_large_replies.0,
-            can_witness: self.can_witness.0,
             identity: self.identity.0,
             terms: ConnectionTerms {
                 is_direct: route.is_some() && route == self.route.0,
@@ -524,7 +525,7 @@ mod tests {
             for (end, (other, identity)) in ends.into_iter().zip([("b", 7), ("a", 0)]) {
                 let agreed = end.expect("welcome");
                 assert_eq!(agreed.identity, identity);
-                assert!(agreed.reads_parts && agreed.reads_large_replies && agreed.can_witness);
+                assert!(agreed.reads_parts && agreed.reads_large_replies);
                 assert_eq!(
                     (agreed.hello, agreed.version, agreed.terms.may_hold()),
                     (hello(other), VERSION, true)
@@ -541,12 +542,14 @@ mod tests {
             let outcomes = meet(&hello("a"), versions, [None; 2], None).await;
             assert_eq!(outcomes.map(|outcome| outcome.expect("welcome").version), [older; 2]);
         }
-        let [dialled, accepted] = meet(&hello("a"), [VERSION_MIN - 1, VERSION], [None; 2], None).await;
-        let complaint = format!(
-            "this end refused the connection: the refusing end knows the protocol versions {VERSION_MIN} to {VERSION}"
-        );
-        assert_eq!(why(accepted), complaint);
-        assert!(dialled.is_err());
+    }
+
+    #[tokio::test]
+    async fn an_older_end_is_refused_with_the_way_to_upgrade() {
+        let [dialled, accepted] = meet(&hello("a"), [PROTOCOL_MIN - 1, VERSION], [None; 2], None).await;
+        assert!(dialled.is_err() && why(accepted).contains("to 0.9.0 first"));
+        let [dialled, accepted] = meet(&hello("a"), [VERSION, PROTOCOL_MIN - 1], [None; 2], None).await;
+        assert!(accepted.is_err() && why(dialled).contains("or stop all members"));
     }
 
     #[tokio::test]
@@ -602,9 +605,9 @@ mod tests {
         sent.truncate(sent.len() - 1);
         assert!(read(sent.clone()).terms.is_direct && !read(sent.clone()).terms.may_hold());
         sent.truncate(sent.len() - 5);
-        assert!(read(sent.clone()).can_witness && !read(sent.clone()).terms.is_direct);
+        assert!(!read(sent.clone()).terms.is_direct);
         sent.truncate(sent.len() - 1);
-        assert!(read(sent.clone()).reads_large_replies && !read(sent.clone()).can_witness);
+        assert!(read(sent.clone()).reads_large_replies);
         sent.truncate(sent.len() - 1);
         assert!(read(sent.clone()).reads_parts && !read(sent.clone()).reads_large_replies);
         sent.truncate(sent.len() - 1);

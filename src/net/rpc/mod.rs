@@ -96,7 +96,7 @@ pub const ADDRESS_BOOK: u8 = 3;
 /// A frame that carries one part of a large frame. The receiver concatenates the payloads of the parts to
 /// rebuild the large frame. Other frames may arrive between the parts.
 const PART: u8 = 4;
-/// A frame that tells a peer which store quota applied at the start of the sender's log. Added in protocol version 5.
+/// A frame that tells a peer which store quota applied at the start of the sender's log.
 pub const INITIAL_QUOTA: u8 = 5;
 
 /// How often the dialling end sends a ping.
@@ -107,7 +107,7 @@ pub const PROGRESS_EVERY: Duration = Duration::from_millis(50);
 pub const SILENCE_MAX: Duration = Duration::from_secs(20);
 
 /// Writes a ping. `grace` is how long the leases in the sender's process are to outlive it. A member echoes the value of
-/// a client to grant it. Releases before 0.4.0 neither send nor read `grace`.
+/// a client to grant it.
 pub fn ping(version: u16, grace: Option<Duration>, out: &mut Vec<u8>) {
     frame::write_in(version, PING, 0, out, |payload| grace.iter().for_each(|grace| grace.encode(payload)));
 }

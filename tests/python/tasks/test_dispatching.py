@@ -1,6 +1,5 @@
 """A worker takes jobs and stores results in batches, but never takes more jobs than it can start."""
 
-import contextlib
 import logging
 import os
 import signal
@@ -9,7 +8,7 @@ import pytest
 
 import coterie
 from coterie.tasks import Tasks
-from support.tasks.workers import Shop, shop_fixture  # noqa: F401 - a fixture
+from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
 from support.waiting import TIMEOUT, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")]
@@ -69,18 +68,8 @@ def test_with_one_slot_each_job_finds_the_result_of_the_previous_one(shop):
     assert {job.result(timeout=0) for job in jobs[1:]} == {"done"}
 
 
-@pytest.fixture(params=[None, 5], ids=["members choose the jobs", "the worker chooses them"])
-def any_shop(request, tmp_path):
-    with contextlib.ExitStack() as stack:
-        member = coterie.Member(
-            "a", listen="127.0.0.1:0", data_dir=tmp_path / "data", format_version=request.param
-        )
-        yield Shop(stack.enter_context(member), tmp_path, stack)
-
-
 @pytest.mark.parametrize("options", [[], ["--processes=1"]])
-def test_the_jobs_of_a_lost_worker_get_their_last_tries_one_at_a_time(any_shop, options):
-    shop = any_shop
+def test_the_jobs_of_a_lost_worker_get_their_last_tries_one_at_a_time(shop, options):
     shop.write(WAITING_TASK.replace("@tasks.task", "tasks = Tasks('shop', tries=2)\n\n    @tasks.task"))
     jobs = [shop.enqueue("wait", name) for name in "ab"]
     items = [shop.tasks.queue.get(timeout=0) for _ in jobs]

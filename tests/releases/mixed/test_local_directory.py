@@ -23,8 +23,6 @@ KILLS = 15
 def start(tmp_path):
     """A function that starts a Python of the release or of this build, and waits for its first line."""
     release = os.environ["COTERIE_PYTHON_BEFORE"]
-    if subprocess.run([release, "-Ic", "import coterie._cluster.member.local_hosts"], check=False).returncode:
-        pytest.skip("this release has no local: directories")
     with contextlib.ExitStack() as stack:
 
         def start(version, *arguments):

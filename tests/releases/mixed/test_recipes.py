@@ -1,6 +1,6 @@
 """Drives the recipes with members and clients of this build and of a release, and compares them with a model.
 
-`make test-mixed` runs it with each release since 0.4.0. `COTERIE_PYTHON_BEFORE` names a Python with the release.
+`make test-mixed` runs it. `COTERIE_PYTHON_BEFORE` names a Python with the release.
 `COTERIE_MODEL_SEEDS=100` runs more seeds, and `COTERIE_MODEL_SEED=N` the seeds from N on. A seed gives the steps, but not
 the timing.
 """
@@ -27,10 +27,7 @@ STEPS, TRIES = 120, 3
 PROGRAM = """
 import copy
 import coterie, coterie.client
-try:
-    from coterie._cluster.recipes.objects import histories
-except ImportError:  # an earlier release
-    from coterie._cluster.recipes import replicas as histories
+from coterie._cluster.recipes.objects import histories
 histories.COMMANDS_MIN = 8
 
 class Ledger:

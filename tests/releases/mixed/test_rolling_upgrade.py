@@ -1,9 +1,10 @@
-"""Replaces the members of a release one by one, while clients of both versions hold locks and keys expire.
+"""Replaces the members of a release one by one, while clients of both versions work, hold locks and let keys expire.
 
 `make test-mixed` runs it. `COTERIE_PYTHON_BEFORE` names a Python with the release.
 """
 
 import contextlib
+import functools
 import os
 import shutil
 import socket
@@ -13,6 +14,7 @@ import time
 import pytest
 
 from support.interpreters import Interpreter
+from support.programs import read_program
 from support.waiting import eventually
 
 NAMES = "abc"
@@ -32,8 +34,8 @@ class Deployment:
         self.peers = dict(zip(NAMES, addresses, strict=True))
         self.members = {name: self.member(name, self.release) for name in NAMES}
 
-    def start(self, python):
-        interpreter = Interpreter(python, self.directory)
+    def start(self, python, *prelude):
+        interpreter = Interpreter(python, self.directory, *prelude)
         self.stack.callback(interpreter.kill)
         return interpreter
 
@@ -43,8 +45,8 @@ class Deployment:
         member.assign(member=f"coterie.Member({name!r}, {options})")
         return member
 
-    def client(self, python):
-        client = self.start(python)
+    def client(self, python, *prelude):
+        client = self.start(python, *prelude)
         client.assign(client=f"coterie.connect('coterie://{','.join(self.peers.values())}', timeout=30)")
         return client
 
@@ -59,10 +61,30 @@ class Deployment:
 def deployment(tmp_path):
     with contextlib.ExitStack() as stack:
         stack.callback(shutil.rmtree, tmp_path)  # the members reserve hundreds of megabytes
-        deployment = Deployment(tmp_path, stack)
-        if deployment.members["a"]("coterie.__version__").startswith("0.4."):
-            pytest.skip("keys expire, and locks outlast their members, since 0.5.0")
-        yield deployment
+        yield Deployment(tmp_path, stack)
+
+
+def test_no_write_or_event_is_lost_under_load(deployment):
+    pythons = {"old": deployment.release, "new": sys.executable}
+    prelude = read_program(__file__, "counting_load.py")
+    clients = {name: deployment.client(python, prelude) for name, python in pythons.items()}
+    for name, client in clients.items():
+        client.assign(load=f"begin(client, {name!r})")
+
+    def await_progress():
+        for client in clients.values():
+            client.assign(goal="len(rounds) + 10")
+            eventually(functools.partial(client, "len(rounds) >= goal or load.done()"))
+
+    await_progress()
+    for member in NAMES:
+        deployment.upgrade(member)
+        await_progress()
+
+    rounds = {name: client("finish(load)") for name, client in clients.items()}
+    for name, client in clients.items():
+        assert client(f"client.kv.count('{name}/')") == 3 * rounds[name]
+        assert client("int(client.kv['count'])") == sum(rounds.values())
 
 
 def test_locks_are_held_throughout(deployment):
@@ -113,5 +135,3 @@ def test_expiring_keys_keep_a_deadline(deployment):
         assert reader(f"client.kv.get({key!r})") == b"value"
         remaining = reader(f"client.kv.ttl({key!r})")
         assert HOUR - (time.monotonic() - started) - 1 <= remaining <= HOUR
-        reader(f"client.kv.delete({key!r})")
-    eventually(lambda: reader("client.status().leases") == 0, "a deleted key has left its lease behind")

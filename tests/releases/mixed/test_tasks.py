@@ -40,8 +40,6 @@ def test_workers_of_both_versions_share_the_jobs_and_the_schedule(tmp_path, monk
     (tmp_path / "shop.py").write_text(SHOP)
     monkeypatch.chdir(tmp_path)
     release = os.environ["COTERIE_PYTHON_BEFORE"]
-    if subprocess.run([release, "-Ic", "import coterie.tasks"], check=False).returncode:
-        pytest.skip("this release has no tasks")
     with (
         coterie.Member("a", listen="127.0.0.1:0", data_dir="data") as member,
         contextlib.ExitStack() as stack,

@@ -9,6 +9,7 @@ mod group;
 mod load;
 mod network_faults;
 mod processes;
+#[cfg(feature = "raised-version")]
 mod releases;
 mod restarts;
 mod system;

@@ -1,5 +1,5 @@
 //! Members of two releases in one cluster: the newer ones send and write only formats that the older ones can
-//! read.
+//! read. The newer release is the next one, which `make test-next-format` simulates.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,17 +7,11 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Mutex};
 
-#[cfg(not(feature = "raised-version"))]
-use coterie_core::base::wire::Encode;
 use coterie_core::base::wire::VERSION;
 use coterie_core::replica::Consistency;
 use coterie_core::replica::asks::MemberRequest;
-#[cfg(not(feature = "raised-version"))]
-use coterie_core::store;
 
 use crate::client::{Client, RetryingClient};
-#[cfg(not(feature = "raised-version"))]
-use crate::group::execute;
 use crate::group::{Group, ask, eventually, get, put};
 use crate::upgrade::writes_are_kept;
 
@@ -132,8 +126,7 @@ fn mixed_releases_replicate_both_ways_and_an_older_member_gets_a_snapshot() {
     assert!(journal.iter().all(|version| *version == NEW), "{journal:?}");
 }
 
-/// A downgrade works only between releases with the same command semantics, such as version 3 and the next.
-#[cfg(feature = "raised-version")]
+/// A downgrade works only between releases with the same command semantics.
 #[test]
 fn a_downgraded_member_gets_a_new_snapshot_in_its_own_format() {
     let releases = Releases::default();
@@ -156,45 +149,6 @@ fn a_downgraded_member_gets_a_new_snapshot_in_its_own_format() {
         (snapshots == [OLD] && revision("c") + 5 > revision("a")).then_some(())
     });
     no_frame_was_refused(&group);
-}
-
-/// Version 3 has newer command semantics. They take effect once all members support them, and from then on no
-/// member can be downgraded.
-#[cfg(not(feature = "raised-version"))]
-#[test]
-#[ignore = "slow"]
-fn no_member_can_be_downgraded_once_newer_semantics_are_in_effect() {
-    let releases = Releases::default();
-    for name in ["a", "b", "c"] {
-        releases.set(name, NEW);
-    }
-    let mut group = releases.start(3);
-    // Until the newer semantics take effect, this command is refused as unknown.
-    let reads = store::StoreCommand::AcquireFor {
-        lock_kind: store::LockKind::Reader,
-        name: "map".into(),
-        lease: 9,
-        value: "".into(),
-        wait: false,
-    };
-    let unknown_lease = store::CommandOutcome::Refused(store::StoreRefusal::LeaseNotFound);
-    let is_known = |group: &Group| {
-        let answer = execute(&group.members["a"], reads.to_bytes()).expect("an answer");
-        (answer.reply == unknown_lease).then_some(())
-    };
-    eventually("later semantics", || is_known(&group));
-    group.kill("c");
-    releases.set("c", OLD);
-    group.start_one("c");
-    write_many(&group, "a", 300);
-    let id = group.members["c"].id();
-    let connected = |group: &Group| group.members["a"].status().connected.contains(&id);
-    assert!(!connected(&group), "it would execute commands otherwise than the others");
-    group.kill("c");
-    releases.set("c", NEW);
-    group.start_one("c");
-    eventually("the member", || connected(&group).then_some(()));
-    caught_up_once(&group, "c");
 }
 
 #[test]

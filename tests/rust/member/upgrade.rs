@@ -1,11 +1,10 @@
-//! Processes of an earlier build are replaced by processes of this build, which take over their data.
+//! Processes of the previous build are replaced by processes of this build, which take over their data.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
 use coterie_core::base::wire::VERSION;
-use coterie_core::state::DEADLINES_FROM;
 use coterie_core::store::Put;
 use coterie_net::client::{self, HeldLock};
 
@@ -102,13 +101,9 @@ fn members_of_the_previous_build_and_of_this_one_form_a_cluster() {
             }
         };
         wait(100);
-        // Earlier formats keep no deadlines.
-        let format = Client::connect(&group.peers["a"]).expect("a member").version;
-        let holder = (format >= DEADLINES_FROM).then(|| Holder::start(addresses.clone()));
+        let holder = Holder::start(addresses.clone());
         for name in ["a", "b", "c"] {
-            if let Some(holder) = &holder {
-                holder.put("brief", Duration::from_secs(2));
-            }
+            holder.put("brief", Duration::from_secs(2));
             group.kill(name);
             group.builds.remove(name);
             group.start_one(name);
@@ -123,9 +118,7 @@ fn members_of_the_previous_build_and_of_this_one_form_a_cluster() {
                 wait(100);
             }
             assert!(group.ended().is_empty(), "{:?} could not go on", group.ended());
-            if let Some(holder) = &holder {
-                holder.check();
-            }
+            holder.check();
         }
     });
 }

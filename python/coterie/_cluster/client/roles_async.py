@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable
 
 from coterie._base.exports import public
 from coterie._cluster.client.cores import Capabilities
 from coterie._cluster.client.keyvalue_async import KeyValue
 from coterie._cluster.client.loops import Core
-from coterie._cluster.client.rules import NO_RECORDS, ROLES_KEY, Prefixes, Rights, Rules, rules_for
-from coterie._cluster.client.tasks import sleep
-from coterie.exceptions import ConfigError, RequestError, _refusal_of
-
-# The first version of the store's semantics that supports roles.
-_ROLES_FROM = 4
+from coterie._cluster.client.rules import ROLES_KEY, Prefixes, Rights, Rules, rules_for
+from coterie.exceptions import ConfigError
 
 
 @public("coterie.aio")
@@ -110,7 +105,7 @@ class Roles:
         Raises
         ------
         RequestError
-            This client would no longer be an administrator, or a member runs a release without roles.
+            This client would no longer be an administrator.
         """
         await self._change(lambda present: setattr(present, "is_on", True))
 
@@ -129,28 +124,8 @@ class Roles:
             before = await self._kv.entry(ROLES_KEY)
             rules = Rules.of(before.value if before else b"off")
             change(rules)
-            if not self._capabilities.is_in_memory:  # an in-memory store has the latest format
-                await self._check_format()
             if await self._kv.compare_and_swap(ROLES_KEY, before, bytes(rules)):
                 return
-
-    async def _check_format(self) -> None:
-        """Raise an exception if the store would treat the roles as an ordinary key, which restricts nobody."""
-        version = 0
-        # Poll for about a second, because a new cluster upgrades its store version shortly after its first election.
-        for _ in range(20):
-            await sleep(0.05 if version else 0)
-            try:
-                version = json.loads(await self._core.report(NO_RECORDS, self._timeout))["semantics"]
-            except RequestError as error:
-                if _refusal_of(error) != "unsupported":
-                    raise
-                break
-            if version >= _ROLES_FROM:
-                return
-        raise RequestError(
-            "roles need format 4 on every member: upgrade the members that run an earlier release, and start none with a lower `format_version`"
-        )
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of a cluster: rights() asks for them>"

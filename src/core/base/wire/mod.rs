@@ -24,6 +24,8 @@ pub mod value;
 pub const VERSION: u16 = if cfg!(feature = "raised-version") { 10 } else { 9 };
 /// The oldest version that this build still reads.
 pub const VERSION_MIN: u16 = 1;
+/// The oldest version that members and clients speak. Only stored data may be older.
+pub const PROTOCOL_MIN: u16 = 9;
 
 /// A value that can be encoded.
 pub trait Encode {

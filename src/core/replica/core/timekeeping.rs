@@ -149,7 +149,7 @@ impl Replica {
         }
         let membership = self.raft.membership();
         let is_old = |member| self.releases.known.get(&member).is_some_and(|known| *known < AGREED_TIME_FROM);
-        let next = self.releases.next((self.id(), self.settings.semantics), membership);
+        let next = self.releases.next(self.id(), &self.settings, membership);
         self.settings.semantics < AGREED_TIME_FROM
             || membership.each().any(is_old)
             || self.knows_format() && next < Some(AGREED_TIME_FROM)

@@ -25,7 +25,7 @@ pub(super) enum Affiliation {
 
 /// The connections of a new client, one for each cluster that has answered.
 ///
-/// A member names the identity 0 until it has first learned one, and in earlier releases also while it restarts. Such
+/// A member names the identity 0 until it has first learned one. Such
 /// members share one entry. They may belong to any cluster, so they are never taken for proof of a second one.
 #[derive(Default)]
 pub(super) struct Candidates(BTreeMap<u64, Candidate>);

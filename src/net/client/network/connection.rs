@@ -18,7 +18,6 @@ use super::probe::{PROBE_REQUEST_ID, ReadProbe};
 use super::requests::is_command;
 use super::search::{MemberSearch, Wanted};
 use super::{NetworkTask, SLACK, sleep_until};
-use crate::client::compat::upgrade_reply;
 use crate::rpc::{self, Counters, FrameReader, OutgoingBytes, Priority, Sending};
 use crate::system::{locked, now};
 
@@ -209,7 +208,7 @@ impl NetworkTask {
                                     None => search.stop(),
                                 }
                             } else {
-                                stopping |= !self.answer(id, upgrade_reply(reply, agreement.version));
+                                stopping |= !self.answer(id, reply);
                             }
                         }
                     }

@@ -7,13 +7,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use bytes::Bytes;
 use coterie_core::base::wire::{Decode, Encode};
 use coterie_core::replica::Consistency;
 use coterie_core::replica::asks::{MemberAnswer, MemberRequest, MemberResult};
-use coterie_core::store::{
-    self, CommandOutcome, DEADLINES_FROM, RESTORED_BY, RangeQuery, Revision, StoreAnswer, StoreQuery,
-};
+use coterie_core::store::{self, CommandOutcome, RESTORED_BY, Revision, StoreAnswer, StoreQuery};
 
 use super::connection::ConnectionWriter;
 
@@ -71,15 +68,14 @@ impl KnownCluster {
         self.ask_again();
     }
 
-    /// Lets the client ask again. A cluster gets its identity only when all members have been upgraded.
+    /// Lets the client ask again. A cluster gets its identity only from its first leader.
     pub(super) const fn ask_again(&mut self) {
         self.asks_from = 1;
     }
 
     /// Asks for the identity and the revision, if the client has to compare or to learn them.
     pub(super) fn ask_if_needed(&mut self, out: &ConnectionWriter, seen: impl FnOnce() -> Revision) {
-        let has_identity = out.version >= DEADLINES_FROM;
-        if !(self.is_doubted || has_identity && self.identity == 0) {
+        if !self.is_doubted && self.identity != 0 {
             return;
         }
         let seen = seen();
@@ -88,10 +84,8 @@ impl KnownCluster {
         }
         // A new cluster may answer before it has an identity, so ask again each time that the revision has doubled.
         self.asks_from = seen.saturating_mul(2);
-        // Each answer names the revision. For earlier releases, this query returns nothing else.
-        let range = RangeQuery { count_only: true, ..RangeQuery::one(Bytes::from_static(b"\0")) };
-        let query = if has_identity { StoreQuery::Identity } else { StoreQuery::Range(range) };
-        let ask = MemberRequest::Query { query: query.to_bytes(), consistency: Consistency::Lease };
+        let ask =
+            MemberRequest::Query { query: StoreQuery::Identity.to_bytes(), consistency: Consistency::Lease };
         out.ask(IDENTITY_REQUEST_ID, TIMEOUT, ask);
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use coterie_core::base::wire::Encode;
 use coterie_core::replica::Consistency;
 use coterie_core::replica::asks::{MemberRequest, MemberResult, REPLIES};
-use coterie_core::store::{DEADLINES_FROM, StoreQuery};
+use coterie_core::store::StoreQuery;
 
 use super::connection::{ConnectionWriter, LAG_MAX, replies_in};
 use super::dialling::OpenConnection;
@@ -32,9 +32,9 @@ impl ReadProbe {
         if std::mem::replace(&mut self.is_pending, true) {
             return;
         }
-        // Neither query needs a permission.
-        let query = if out.version >= DEADLINES_FROM { StoreQuery::Identity } else { StoreQuery::Status };
-        let ask = MemberRequest::Query { query: query.to_bytes(), consistency: Consistency::Lease };
+        // This query needs no permission.
+        let ask =
+            MemberRequest::Query { query: StoreQuery::Identity.to_bytes(), consistency: Consistency::Lease };
         out.ask(PROBE_REQUEST_ID, TIMEOUT, ask);
     }
 

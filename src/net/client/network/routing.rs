@@ -19,8 +19,6 @@ const LEADERLESS_PAUSE_MAX: Duration = Duration::from_secs(10);
 /// The initial and the maximum pause between two attempts to return to an observer.
 const RETURN_PAUSE_MIN: Duration = Duration::from_secs(2);
 const RETURN_PAUSE_MAX: Duration = Duration::from_secs(60);
-/// The first frame version whose observers stop naming a leader when they are cut off from it.
-const OBSERVERS_REPORT_FROM: u16 = 9;
 
 /// A member that the client should move to, and the addresses at which to look for it.
 type Move = (Wanted, Vec<String>);
@@ -95,7 +93,6 @@ impl NetworkTask {
         let is_given = self.endpoints.addresses.iter().any(|it| it == address);
         if is_given {
             self.preference.reached.insert(here.id);
-            self.preference.needs_leader |= agreement.version < OBSERVERS_REPORT_FROM;
             self.preference.away = None;
         }
         let Some(leader) = leader else {

@@ -5,11 +5,11 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use coterie_core::base::time::Instant;
-use coterie_core::base::wire::Encode;
+use coterie_core::base::wire::{Encode, PROTOCOL_MIN};
 use coterie_core::raft::RaftSettings;
 use coterie_core::replica::asks::{MemberAnswer, MemberRequest, MemberResult, ReplicaError};
 use coterie_core::replica::{Consistency, HEADER_BYTES, ReplicaRequest};
-use coterie_core::store::{CALLERS_FROM, Caller, CommandOutcome, LeaseId, PutFailure, Right, StoreAnswer};
+use coterie_core::store::{Caller, CommandOutcome, LeaseId, PutFailure, Right, StoreAnswer};
 
 use super::Driver;
 use crate::node::clock;
@@ -130,7 +130,6 @@ impl Driver {
             _ if key.is_empty() => format!("{word} all keys: {grant} PREFIX`"),
             _ => format!("{word} {key:?}: {grant} PREFIX`"),
         };
-        // Below format 9, clients recognize a denial by these words; see `is_denial` in `client/compat.rs`.
         let text = format!("{} may not {what}", caller.described());
         self.network.log.once(LogLevel::Warning, format!("refused a request, because {text}"));
         text
@@ -157,10 +156,7 @@ impl Driver {
                 if bytes > limit {
                     return Err(ReplicaError::TooLarge { bytes: bytes as u64, limit: limit as u64 });
                 }
-                // Skip the header under an older semantics version, because a member might not understand it.
-                if self.work.semantics >= CALLERS_FROM {
-                    *command = caller.with_header(command, clock::unix_time().as_millis() as u64);
-                }
+                *command = caller.with_header(command, clock::unix_time().as_millis() as u64);
             }
             // A query needs a header only if roles restrict its caller. The header needs no timestamp,
             // because queries are not written to the log.
@@ -176,9 +172,9 @@ impl Driver {
         Ok(())
     }
 
-    /// Returns whether a request must wait until the store's quota and semantics version are settled. The version is
-    /// unknown until the member has applied its log, and a new cluster upgrades it right away. A command proposed
-    /// too early would lack the header that names its caller, so the store could not check the caller's permissions.
+    /// Returns whether a request must wait until the store's quota is settled, and the log has reached the semantics
+    /// that clients expect. A new or an old log is upgraded as soon as it has a leader. A command proposed before that
+    /// could be refused as unknown, or escape the check of its caller's permissions.
     #[inline]
     pub(super) fn must_hold(&self, ask: &MemberRequest) -> bool {
         let is_ordered = matches!(
@@ -190,13 +186,20 @@ impl Driver {
         is_ordered && (!held.requests.is_empty() || !self.knows_semantics() || self.awaits_quota())
     }
 
-    fn knows_semantics(&self) -> bool {
-        if self.work.semantics >= CALLERS_FROM || self.config.format_version < CALLERS_FROM {
-            return true;
+    const fn knows_semantics(&self) -> bool {
+        self.work.semantics >= PROTOCOL_MIN
+    }
+
+    /// Explains why commands time out if the leader does not upgrade the log. A leader of 0.9.0 waits for all members.
+    fn warn_of_old_log(&self) {
+        if !self.knows_semantics() && self.is_store_current() {
+            let text = format!(
+                "takes no commands while the cluster is in format {}: start all members on 0.9.0 or later, without \
+                 `format_version`",
+                self.work.semantics
+            );
+            self.network.log.once(LogLevel::Warning, text);
         }
-        // The semantics version is also settled if the store is current and some member still speaks an older
-        // protocol version, because that member prevents an upgrade.
-        self.is_store_current() && self.network.version_of_all(self.work.membership.each()) < CALLERS_FROM
     }
 
     /// Returns whether the store has applied an entry of the current term, and hence all earlier entries.
@@ -272,6 +275,7 @@ impl Driver {
                 // This holds the request again if it still cannot be handled.
                 self.take_ask(asker, deadline.max(now), ask);
             } else {
+                self.warn_of_old_log();
                 self.reply(asker, Err(ReplicaError::TimedOut));
             }
         }

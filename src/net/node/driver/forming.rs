@@ -10,7 +10,7 @@ use std::time::Duration;
 use coterie_core::base::id::{NodeId, RequestId};
 use coterie_core::raft::{Membership, RaftRequest, RaftRole, WEIGHT};
 use coterie_core::replica::ReplicaRequest;
-use coterie_core::store::{CALLERS_FROM, SEMANTICS};
+use coterie_core::store::SEMANTICS;
 use tokio::time::timeout;
 
 use super::{Driver, INTERNAL_REQUEST};
@@ -177,10 +177,6 @@ impl Driver {
                 hello.name
             );
             self.network.log.once(LogLevel::Error, text);
-        }
-        if self.config.audit.is_some() && version < CALLERS_FROM {
-            let text = format!("writes no audit trail until {} uses format {CALLERS_FROM}", hello.name);
-            self.network.log.once(LogLevel::Warning, text);
         }
         // Tell the replica the peer's semantics version. The leader proposes a new one once all members support it.
         let known = ReplicaRequest::Met { member: hello.id, semantics: version.min(SEMANTICS) };

@@ -13,7 +13,7 @@ use coterie_core::base::id::NodeId;
 use coterie_core::base::time::Instant;
 use coterie_core::raft::RaftRole;
 use coterie_core::replica::{Machine, ReplicaRequest, StateMachine};
-use coterie_core::store::{KeyRange, LOGGED_QUOTA_FROM, RangeQuery, ReadAt, Revision, Store, StoreQuery};
+use coterie_core::store::{KeyRange, RangeQuery, ReadAt, Revision, Store, StoreQuery};
 
 use super::Driver;
 use crate::node::log::LogLevel;
@@ -88,7 +88,7 @@ impl Driver {
             self.work.quota.has_warned = true;
             let text = format!(
                 "has the setting `quota` {wanted}, but the cluster's quota is {present} bytes. The leader's setting \
-                 counts, once all members use format {LOGGED_QUOTA_FROM}: give all members the same"
+                 counts: give all members the same"
             );
             self.log(LogLevel::Warning, text);
         }
@@ -123,7 +123,7 @@ impl Driver {
         let Some(bytes) = self.config.history_bytes else { return };
         let QuotaState { long_read_until, archived, archiver_until, .. } = self.work.quota;
         let bytes = if self.work.now < long_read_until { u64::MAX } else { bytes };
-        // The lock also shows an archiver that is paused, of an earlier release, or connected to another member. After
+        // The lock also shows an archiver that is paused, or connected to another member. After
         // a start, it may be among the entries that are about to be applied.
         let may_be_locked = machine.applied().term != self.replica().raft().term();
         let has_archiver =
@@ -152,7 +152,5 @@ impl Driver {
         let raft = self.replica().raft();
         self.config.quota.is_some_and(|wanted| wanted != self.work.quota.present)
             && (raft.role() == RaftRole::Leader || raft.leader().is_none())
-            && (self.work.semantics >= LOGGED_QUOTA_FROM
-                || self.network.version_of_all(self.work.membership.each()) >= LOGGED_QUOTA_FROM)
     }
 }

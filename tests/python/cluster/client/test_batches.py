@@ -38,8 +38,7 @@ def corked(client: coterie.aio.Client, calls: list[Call]) -> Awaitable[list[Any]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("format_version", "has_batches"), [(1, False), (6, False), (7, True)])
-def test_each_put_of_many_tasks_gets_its_own_revision(format_version: int, has_batches: bool) -> None:
+def test_each_put_of_many_tasks_gets_its_own_revision() -> None:
     async def work(client: coterie.aio.Client, name: int) -> dict[bytes, int]:
         keys = [f"key/{name}/{number}".encode() for number in range(20)]
         return {key: await client.kv.put(key, key) for key in keys}
@@ -51,9 +50,9 @@ def test_each_put_of_many_tasks_gets_its_own_revision(format_version: int, has_b
             assert {each.value: each.mod_revision for each in stored} == {
                 key: revision for revisions in told for key, revision in revisions.items()
             }
-            assert ((await client.status()).committed < 2000) == has_batches
+            assert (await client.status()).committed < 2000
 
-    with Cluster(1, format_version=format_version) as cluster:
+    with Cluster(1) as cluster:
         asyncio.run(main())
 
 

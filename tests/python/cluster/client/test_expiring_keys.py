@@ -172,21 +172,3 @@ def test_a_stall_gives_a_key_no_more_time():
         time.sleep(0.6)
         cluster.resume(0)
         assert "code" not in client.kv
-
-
-@pytest.mark.slow
-def test_format_7_lets_keys_expire_by_leases_that_get_a_deadline_with_the_upgrade(tmp_path):
-    options = {"listen": "127.0.0.1:0", "data_dir": tmp_path, "timeout": TIMEOUT}
-    with coterie.Member("a", format_version=7, **options) as member:
-        member.kv.put("long", "", ttl=HOUR)
-        member.kv.put("short", "", ttl=0.01)
-        eventually(lambda: "short" not in member.kv)
-        with pytest.raises(coterie.RequestError, match="needs a later format"):
-            member.kv.ttl("long")
-    with coterie.Member("a", **options) as member:
-        eventually(
-            lambda: member.kv.put("color", "red") and member._core.report(0, TIMEOUT).count('"semantics":9')
-        )
-        first = member.kv.ttl("long")
-    with coterie.Member("a", **options) as member:
-        assert member.kv.ttl("long") < first <= HOUR

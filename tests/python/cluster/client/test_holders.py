@@ -14,7 +14,6 @@ import pytest
 import coterie
 import coterie.aio
 from coterie import _coterie
-from support.ports import free_ports
 from support.waiting import TIMEOUT, eventually
 
 
@@ -77,19 +76,6 @@ def test_a_role_lists_only_the_locks_that_it_may_see() -> None:
             assert (own.name, own.pid, len(client.locks())) == (b"jobs/1", os.getpid(), 2)
             with pytest.raises(coterie.AuthError):
                 ann.kv.delete(own.key)
-
-
-def test_a_lock_of_format_1_still_excludes_others_after_the_upgrade(tmp_path: Path) -> None:
-    [port] = free_ports(1)
-    options = {"listen": f"127.0.0.1:{port}", "data_dir": tmp_path, "grace": None, "timeout": TIMEOUT}
-    with coterie.connect(f"coterie://127.0.0.1:{port}", grace=None, timeout=TIMEOUT) as client:
-        with coterie.Member("a", format_version=1, **options):
-            assert client.lock("door", ttl=600).acquire(timeout=TIMEOUT)
-        with coterie.Member("a", **options) as member:
-            eventually(member.locks)
-            assert [(it.name, it.kind) for it in member.locks()] == [(b"door", "lock")]
-            assert not member.lock("door").acquire(blocking=False)
-            client.close()
 
 
 def test_other_backends_refuse_to_list_their_locks(tmp_path: Path) -> None:

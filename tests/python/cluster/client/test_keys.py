@@ -30,18 +30,6 @@ def test_a_key_outlives_its_client_until_its_ttl_is_over(cluster: coterie.Cluste
         assert [entry.value for entry in client.kv.range(prefix)] == [b"2", b"1"]
 
 
-@pytest.mark.slow
-def test_in_format_7_a_key_that_is_written_again_or_deleted_leaves_no_lease_behind(tmp_path) -> None:
-    with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path, format_version=7) as client:
-        for number in range(20):
-            for key in ("refreshed", "kept", "deleted"):
-                client.kv.put(key, str(number), ttl=6000 + number)
-        client.kv["kept"] = "for good"
-        del client.kv["deleted"]
-        eventually(lambda: client.status().leases == 1)
-        assert dict(client.kv) == {b"kept": b"for good", b"refreshed": b"19"}
-
-
 def test_an_ordinary_lease_outlives_its_keys() -> None:
     with coterie.connect("memory:") as client, client.lease(600) as lease:
         lease.put("code", "1")

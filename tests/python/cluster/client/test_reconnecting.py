@@ -52,11 +52,9 @@ def test_a_cluster_keeps_its_identity_and_its_clients_through_a_restart(start):
         assert (client.kv["color"], client.status().cluster) == (b"red", identity)
 
 
-# Below format 8, a cluster has no identity, like one that has only just formed.
-@pytest.mark.parametrize("options", [{}, {"format_version": 7}], ids=["with identity", "without identity"])
-def test_a_client_takes_the_cluster_to_which_most_addresses_belong(cluster, tmp_path, options):
+def test_a_client_takes_the_cluster_to_which_most_addresses_belong(cluster, tmp_path):
     settings = {"secret": cluster.secret, "timeout": TIMEOUT}
-    with coterie.Member("trial", listen="127.0.0.1:0", data_dir=tmp_path, **settings, **options) as trial:
+    with coterie.Member("trial", listen="127.0.0.1:0", data_dir=tmp_path, **settings) as trial:
         trial.kv["trial"] = ""
         for _ in range(5):
             with coterie.connect(cluster.url.replace("://", f"://{trial.address},"), **settings) as client:

@@ -358,14 +358,6 @@ def test_a_named_secret_proves_only_its_own_name(cluster: coterie.Cluster, tmp_p
         _coterie.named_secret("ops", "coterie", secret)
 
 
-@pytest.mark.parametrize("version", [1, 3])
-def test_roles_need_their_format_on_every_member(version: int) -> None:
-    with coterie.Cluster(1, format_version=version) as cluster, cluster.connect() as client:
-        with pytest.raises(coterie.RequestError, match="need format 4 on every member"):
-            client.roles.enable()
-        assert not client.roles.is_enabled()
-
-
 def test_a_right_that_would_remain_is_not_called_revoked() -> None:
     async def run() -> None:
         async with coterie.aio.connect("memory:") as client:

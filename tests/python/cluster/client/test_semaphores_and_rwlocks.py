@@ -170,24 +170,6 @@ def test_semaphores_and_read_write_locks_work_in_asyncio() -> None:
     asyncio.run(main())
 
 
-@pytest.mark.slow
-def test_shared_locks_are_refused_until_every_member_is_upgraded_and_locks_are_kept() -> None:
-    with (
-        Cluster(3, format_version=2) as cluster,
-        cluster.connect(timeout=TIMEOUT) as client,
-        client.lock("job") as job,
-    ):
-        for member in cluster.names:
-            for ask in (client.semaphore("s", 2).acquire, client.rwlock("t").writing().acquire):
-                with pytest.raises(RequestError, match="format 3 on every member"):
-                    ask()
-            cluster._settings.pop("format_version", None)
-            cluster.stop(member)
-            cluster.restart(member)
-        with client.semaphore("s", 2, timeout=TIMEOUT), client.rwlock("t", timeout=TIMEOUT).reading():
-            assert not job.lost.is_set()
-
-
 def test_another_backend_refuses_shared_locks_with_a_reason(tmp_path: object) -> None:
     with coterie.connect(f"file://{tmp_path}") as client:
         for ask in (client.semaphore("s", 2).acquire, client.rwlock("t").reading().acquire):

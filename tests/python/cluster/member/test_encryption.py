@@ -8,14 +8,12 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import hmac
-import os
 import secrets
 import select
 import socket
 import socketserver
 import ssl
 import struct
-import subprocess
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -458,29 +456,3 @@ def test_the_command_makes_new_secrets_and_replaces_no_file(
     assert [len(bytes.fromhex(secret)) for secret in set(made)] == [32] * 3
     assert is_private(file)
     assert (main(["secret", str(file)]), file.read_text()) == (1, made[2])
-
-
-@pytest.mark.skipif("COTERIE_PYTHON_0_3_0" not in os.environ, reason="`make test-mixed` installs 0.3.0")
-def test_an_earlier_release_connects_as_it_did_and_gets_no_plain_text(tmp_path: Path) -> None:
-    (file := tmp_path / "secret").write_bytes(SECRET)
-    command = [os.environ["COTERIE_PYTHON_0_3_0"], "-I", "-m", "coterie"]
-
-    def status_there(port: int) -> subprocess.CompletedProcess[str]:
-        words = [*command, "status", f"coterie://{ANYWHERE}:{port}", "--secret-file", str(file)]
-        return subprocess.run(words, capture_output=True, text=True, check=False)
-
-    with alone(tmp_path / "secure") as member:
-        assert status_there(port_of(member)).stderr.rstrip().endswith("--tls-authority")
-    ports = free_ports(2)
-    peers = {name: f"127.0.0.1:{port}" for name, port in zip("ab", ports, strict=True)}
-    options = f"--insecure --listen {ANYWHERE}:{ports[1]} --peers a={peers['a']},b={peers['b']}".split()
-    words = [*command, "member", "b", "--data-dir", str(tmp_path / "b"), "--secret-file", str(file), *options]
-    with subprocess.Popen(words) as earlier:
-        try:
-            with alone(tmp_path, listen=f"{ANYWHERE}:{ports[0]}", peers=peers, insecure=True) as member:
-                assert status_there(ports[0]).returncode == 0
-                with connect(ports[1]) as client:
-                    client.kv[KEY] = VALUE
-                assert member.kv[KEY] == VALUE
-        finally:
-            earlier.kill()

@@ -79,16 +79,13 @@ def test_nothing_that_was_acknowledged_is_lost_when_leaders_are_killed(cluster: 
             assert client.kv[f"before {number}"] == client.kv[f"after {number}"] == str(number).encode()
 
 
-@pytest.mark.parametrize(("format_version", "has_batches"), [(1, False), (6, False), (7, True)])
-def test_put_many_has_the_effects_of_single_puts_in_each_format(
-    format_version: int, has_batches: bool
-) -> None:
-    with Cluster(1, format_version=format_version) as cluster, cluster.connect(timeout=TIMEOUT) as client:
+def test_put_many_has_the_effects_of_single_puts() -> None:
+    with Cluster(1) as cluster, cluster.connect(timeout=TIMEOUT) as client:
         first, entries = client.kv.put("first", "") + 1, cluster.member(0).status().committed
         items = [(f"key {number % 150}", str(number).zfill(500)) for number in range(300)]
         items[200] = ("large", "x" * 1_000_000)
         assert client.kv.put_many(items) == first + 299
-        assert (cluster.member(0).status().committed - entries < 100) == has_batches
+        assert cluster.member(0).status().committed - entries < 100
         latest = {key.encode(): (value.encode(), first + at) for at, (key, value) in enumerate(items)}
         stored = client.kv.range(start="key")
         assert {entry.key: (entry.value, entry.mod_revision) for entry in stored} == latest
@@ -658,19 +655,6 @@ def test_a_member_warns_once_that_its_store_is_full(tmp_path: Path, caplog: pyte
                 fill(member)
         eventually(lambda: "of 20000 bytes" in caplog.text)
     assert caplog.text.count("refuses writes") == 1
-
-
-def test_a_full_store_of_format_7_accepts_writes_once_it_has_room_and_is_disarmed(tmp_path: Path) -> None:
-    with Member("a", listen="127.0.0.1:0", data_dir=tmp_path, quota=20_000, format_version=7) as member:
-        with pytest.raises(QuotaError):
-            fill(member)
-        member.kv.delete(prefix="key ")
-        member.compact(member.status().revision)
-        with pytest.raises(QuotaError):
-            member.kv["small"] = "still"
-        member.disarm()
-        member.kv["small"] = "again"
-        assert member.kv["small"] == b"again"
 
 
 @pytest.mark.slow

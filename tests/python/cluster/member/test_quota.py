@@ -12,6 +12,7 @@ import pytest
 
 from coterie import Member, QuotaError, StorageError
 from coterie.__main__ import main
+from support.cluster.old_formats import unpack
 from support.cluster.quota import fill_store
 from support.ports import free_ports
 from support.waiting import TIMEOUT, eventually
@@ -76,13 +77,16 @@ def three(tmp_path: Path) -> Iterator[Three]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("format_version", [4, None])
+@pytest.mark.parametrize("is_of_format_4", [True, False])
 @pytest.mark.parametrize("quota", [LARGE, None])
 def test_refused_writes_stay_refused_after_a_restart_with_another_quota(
-    tmp_path: Path, format_version: int | None, quota: int | None
+    tmp_path: Path, is_of_format_4: bool, quota: int | None
 ) -> None:
-    with start(tmp_path, quota=SMALL, format_version=format_version) as member:
-        before = fill(member)
+    if is_of_format_4:
+        before = unpack("full-4", tmp_path)
+    else:
+        with start(tmp_path, quota=SMALL) as member:
+            before = fill(member)
     for _ in range(2):
         with start(tmp_path, quota=quota) as member:
             assert contents(member) == before
@@ -90,11 +94,8 @@ def test_refused_writes_stay_refused_after_a_restart_with_another_quota(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("format_version", [4, None])
-def test_acknowledged_writes_stay_after_a_restart_with_a_lower_quota(
-    tmp_path: Path, format_version: int | None
-) -> None:
-    with start(tmp_path, format_version=format_version) as member:
+def test_acknowledged_writes_stay_after_a_restart_with_a_lower_quota(tmp_path: Path) -> None:
+    with start(tmp_path) as member:
         member.kv.put_many({f"large/{number}": VALUE for number in range(10)})
         before = contents(member)
     with start(tmp_path, quota=SMALL) as member:
@@ -149,25 +150,8 @@ def test_members_with_different_settings_hold_the_same_and_the_one_without_effec
 
 
 @pytest.mark.slow
-def test_the_quota_changes_only_when_no_member_uses_format_4(three: Three) -> None:
-    for name in "abc":
-        three.start(name, quota=SMALL, format_version=4)
-    before = fill(three.members["a"])
-    for name in "ab":
-        three.start(name, quota=LARGE)
-    three.members["a"].members.transfer("a")
-    three.members["a"].disarm()
-    with pytest.raises(QuotaError, match=str(SMALL)):
-        three.members["a"].kv["more"] = bytes(SMALL)
-    three.start("c", quota=LARGE)
-    three.await_quota(LARGE)
-    assert all(contents(member) == before for member in three.members.values())
-
-
-@pytest.mark.slow
 def test_a_new_member_applies_the_log_of_format_4_under_the_quota_of_that_time(tmp_path: Path) -> None:
-    with start(tmp_path, quota=SMALL, format_version=4) as first:
-        before = fill(first)
+    before = unpack("full-4", tmp_path)
     with start(tmp_path, quota=LARGE) as first:
         peers = {"a": first.address, "b": "127.0.0.1:0"}
         with start(tmp_path, "b", quota=LARGE, peers=peers) as second:
@@ -187,8 +171,7 @@ def restored(directory: Path, backup: Path, *options: str) -> Path:
 def test_the_backup_of_a_directory_has_no_refused_write_and_a_restored_quota_can_be_raised(
     tmp_path: Path,
 ) -> None:
-    with start(tmp_path, quota=SMALL, format_version=4) as member:
-        before = fill(member)
+    before = unpack("full-4", tmp_path)
     assert main(["backup", str(tmp_path / "a"), str(tmp_path / "backup")]) == 0
     target = restored(tmp_path, tmp_path / "backup", "--quota", str(SMALL))
     with start(target) as member:
@@ -202,8 +185,7 @@ def test_the_backup_of_a_directory_has_no_refused_write_and_a_restored_quota_can
 def test_a_directory_of_an_earlier_release_is_read_under_the_quota_that_is_given_first(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    with start(tmp_path, quota=SMALL, format_version=4) as member:
-        before = fill(member)
+    before = unpack("full-4", tmp_path)
     backup = ["backup", str(tmp_path / "a"), str(tmp_path / "backup")]
     assert main([*backup, "--quota", str(LARGE)]) != 0
     assert "has recorded its quota" in capsys.readouterr().err

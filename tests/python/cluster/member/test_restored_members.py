@@ -323,29 +323,3 @@ def test_a_restore_above_the_quota_is_reported_until_the_store_has_room(
         member.kv["x"] = "1"
         assert restores.ask("status", "a", "--check") == 0
         assert "the store is full" not in capsys.readouterr().out
-
-
-def test_the_doctor_advises_to_disarm_a_store_of_format_7(
-    restores: Restores, capsys: pytest.CaptureFixture[str]
-) -> None:
-    with restores.start("a", quota=10_000, format_version=7) as member:
-        with pytest.raises(coterie.QuotaError):
-            member.kv["large"] = bytes(20_000)
-        restores.ask("doctor", "a", "--json")
-    findings = json.loads(capsys.readouterr().out)["findings"]
-    [command] = [finding["command"] for finding in findings if finding["fault"] == "store full"]
-    assert command.endswith('connect(URL).disarm()"')
-
-
-@pytest.mark.slow
-def test_the_doctor_names_the_format_that_holds_back_a_new_quota(
-    restores: Restores, capsys: pytest.CaptureFixture[str]
-) -> None:
-    with restores.start("a", quota=10_000, format_version=4) as member:
-        member.kv["x"] = "1"
-    restores.start("a", quota=20_000, format_version=4).kv["x"] = "2"
-    capsys.readouterr()
-    restores.ask("doctor", "a", "--json")
-    findings = json.loads(capsys.readouterr().out)["findings"]
-    [command] = [it["command"] for it in findings if it["fault"] == "different settings"]
-    assert command.endswith("without --format-version")

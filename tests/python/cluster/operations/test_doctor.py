@@ -325,26 +325,6 @@ def test_the_doctor_names_the_member_that_was_started_with_other_options(
 
 
 @pytest.mark.slow
-def test_the_doctor_names_the_member_that_stays_with_an_earlier_format(tmp_path: Path) -> None:
-    secret, peers = (
-        tmp_path / "secret",
-        {name: f"127.0.0.1:{port}" for name, port in zip("ab", free_ports(2), strict=True)},
-    )
-    secret.write_bytes(b"s" * 32)
-    with (
-        coterie.Member("a", listen=peers["a"], peers=peers, data_dir=tmp_path / "a", secret=secret) as new,
-        coterie.Member(
-            "b", listen=peers["b"], peers=peers, data_dir=tmp_path / "b", secret=secret, format_version=2
-        ),
-    ):
-        new.kv.put("x", "1", timeout=TIMEOUT)
-        words = ["doctor", new.url, "--json", "--timeout", DOCTOR_TIMEOUT, "--secret-file", str(secret)]
-        diagnosis = run(words)
-        assert (faults(diagnosis), diagnosis["unchecked_disks"]) == ([], ["b"])
-        assert faults(run([*words, "--upgrade-time", "0.001"])) == [("mixed versions", "b")]
-
-
-@pytest.mark.slow
 def test_the_doctor_names_the_member_that_the_others_do_not_accept(tmp_path: Path) -> None:
     ours, other = (
         certificates.issue(tmp_path / "ours", "member"),

@@ -26,6 +26,7 @@ from coterie._cluster.recipes.queues import choosers_sync as choosers, watches_s
 from coterie._cluster.recipes.queues.backlog import Backlog, Offer, StoredItem
 from coterie._cluster.recipes.queues.items import ItemState
 from coterie.client import Client
+from support.cluster.choosers import any_chooser_fixture  # noqa: F401 - a fixture
 from support.waiting import eventually
 
 HOME, COUNT = "coterie/queue/jobs/", 40
@@ -38,10 +39,9 @@ def client() -> Iterator[Client]:
         yield client
 
 
-@pytest.fixture(params=[None, 5], ids=["members choose", "a copy chooses"])
-def member(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[coterie.Member]:
-    settings = {"quota": 200_000, "format_version": request.param}
-    with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path, **settings) as member:
+@pytest.fixture
+def member(tmp_path: Path, any_chooser: None) -> Iterator[coterie.Member]:  # noqa: ARG001 - needed for its effect
+    with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path, quota=200_000) as member:
         yield member
 
 
@@ -351,19 +351,6 @@ def test_a_backlog_is_drained_after_the_store_has_become_full(
     else:
         job.done()
     assert drain(jobs) == numbers(1)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("version", [4, 5])
-def test_consumers_choose_until_all_members_know_the_commands(tmp_path: Path, version: int) -> None:
-    with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path, format_version=version) as member:
-        jobs = member.queue("jobs")
-        for value in ("first", *range(COUNT)):
-            jobs.put(str(value))
-        assert take(jobs) == (b"first", 1)
-        with pytest.raises(coterie.RequestError, match="malformed"):
-            claim(member, jobs._consumer.lease.id)
-        assert drain(jobs) == numbers()
 
 
 def test_claims_are_replayed_after_a_restart(tmp_path: Path) -> None:

@@ -26,6 +26,7 @@ from coterie._cluster.recipes.queues import leases_sync as leases
 from coterie._cluster.recipes.queues.consumers_async import QueueConsumer
 from coterie._cluster.recipes.queues.items import ItemState
 from coterie.client import Client, WorkItem
+from support.cluster.choosers import any_chooser_fixture, choose_from_copy  # noqa: F401 - a fixture
 from support.programs import client_program
 from support.waiting import eventually
 
@@ -58,8 +59,10 @@ def test_a_poll_sees_the_puts_of_its_own_client(cluster: coterie.Cluster) -> Non
 
 @pytest.mark.parametrize("closes", [False, True])
 def test_a_get_that_is_cancelled_while_it_claims_from_a_copy_strands_nothing_and_is_no_try(
-    closes: bool, tmp_path: Path
+    closes: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    choose_from_copy(monkeypatch)
+
     async def main(url: str) -> None:
         async with (
             coterie.aio.connect(url, timeout=30) as web,
@@ -81,7 +84,7 @@ def test_a_get_that_is_cancelled_while_it_claims_from_a_copy_strands_nothing_and
             async with await worker.queue("jobs").get(timeout=30) as job:
                 assert job.tries == 1
 
-    with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path, format_version=5) as member:
+    with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path) as member:
         asyncio.run(main(member.url))
 
 
@@ -102,13 +105,9 @@ def test_an_item_whose_end_gets_no_answer_is_ended_later(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", [5, None])
-def test_several_consumers_drain_a_full_store_and_get_each_item_once(
-    tmp_path: Path, version: int | None
-) -> None:
-    with coterie.Member(
-        "a", listen="127.0.0.1:0", data_dir=tmp_path, quota=600_000, format_version=version
-    ) as member:
+@pytest.mark.usefixtures("any_chooser")
+def test_several_consumers_drain_a_full_store_and_get_each_item_once(tmp_path: Path) -> None:
+    with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path, quota=600_000) as member:
         values = list[bytes]()
         with contextlib.suppress(coterie.QuotaError):
             while True:
@@ -133,11 +132,9 @@ def test_several_consumers_drain_a_full_store_and_get_each_item_once(
         assert member.kv.count("coterie/queue/") == 0
 
 
-@pytest.mark.parametrize("version", [5, None])
-def test_an_item_whose_consumer_dies_in_a_full_store_comes_again(tmp_path: Path, version: int | None) -> None:
-    with coterie.Member(
-        "a", listen="127.0.0.1:0", data_dir=tmp_path, quota=100_000, format_version=version
-    ) as member:
+@pytest.mark.usefixtures("any_chooser")
+def test_an_item_whose_consumer_dies_in_a_full_store_comes_again(tmp_path: Path) -> None:
+    with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path, quota=100_000) as member:
         member.queue("jobs").put("job")
         with pytest.raises(coterie.QuotaError):
             member.kv["much"] = bytes(200_000)

@@ -1,6 +1,6 @@
 """The two ways to choose a queue's next item: by the members, or by the consumer from a local copy.
 
-The local copy is used with etcd and with members before format 6. It emulates the members' commands with transactions.
+The local copy is used with etcd, or if roles deny the members' commands. It emulates the members' commands with transactions.
 A full store refuses those transactions, and accepts only deletions. For that case, each item has a second key, its
 ticket: the consumer that deletes the ticket works on the item.
 """
@@ -30,7 +30,7 @@ from coterie.exceptions import OverloadedError, RequestError, StoppedError
 
 # Seconds that the local copy of the queue waits for an expected event before it rereads all keys.
 _EVENT_TIMEOUT = 2.0
-# Seconds after which a consumer that uses a local copy asks the members again, in case they were upgraded.
+# Seconds after which a consumer that uses a local copy asks the members again, in case its roles have changed.
 _ASK_AGAIN = 60.0
 
 

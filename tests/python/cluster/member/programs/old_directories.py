@@ -1,0 +1,41 @@
+"""Write members' directories with any release: `old_directories.py cluster|full DIRECTORY [FORMAT]`."""
+
+import contextlib
+import json
+import os
+import sys
+from pathlib import Path
+
+import coterie
+
+kind = sys.argv[1]
+directory = Path(sys.argv[2])
+# A member dials the addresses that it has stored. Nothing listens on port 0, so a test never reaches another program.
+settings = {"advertise": "127.0.0.1:0", "segment_bytes": 1 << 16, "timeout": 60}
+if sys.argv[3:]:
+    settings["format_version"] = int(sys.argv[3])
+
+if kind == "cluster":
+    # Three members with a snapshot, a log after it, and a lock that is held.
+    cluster = coterie.Cluster(3, directory, snapshot_entries=100, **settings)
+    client = cluster.connect(timeout=60)
+    for number in range(250):
+        client.kv[f"key/{number % 200}"] = str(number)
+    del client.kv["key/0"]
+    lock = client.lock("door", ttl=3600)
+    lock.acquire()
+    (directory / "token").write_text(str(lock.token))
+    (directory / "addresses.json").unlink()
+else:
+    # One member whose log has writes that its quota has refused.
+    client = coterie.Member("a", listen="127.0.0.1:0", data_dir=directory / "a", quota=50_000, **settings)
+    client.kv["key/balance"] = "100"
+    for number in range(10):
+        with contextlib.suppress(coterie.QuotaError):
+            client.kv[f"key/{number}"] = "x" * 10_000
+    with contextlib.suppress(coterie.QuotaError):
+        client.kv["key/balance"] = "refused"
+
+contents = {it.key.decode(): [it.value.decode(), it.mod_revision] for it in client.kv.range("key/")}
+(directory / "contents.json").write_text(json.dumps(contents))
+os._exit(0)  # closing the client would release the lock
