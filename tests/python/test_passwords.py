@@ -61,7 +61,7 @@ def test_a_balancer_hides_the_password_in_its_log_and_its_leases(caplog):
     assert repr(lease) == "Lease('https://***@127.0.0.1:1')"
     lease.close(ok=False)
     assert "ejected 'https://***@127.0.0.1:1'" in caplog.text
-    assert PASSWORD not in balancer._repr_html_()
+    assert PASSWORD not in balancer._repr_html_() + repr(balancer.stats())
 
 
 @pytest.mark.parametrize("backend", [URL, f"{URL} weight=x", f"{URL} down", f"{URL} a", f"{URL},{URL}"])

@@ -9,6 +9,7 @@ import socket
 import struct
 import threading
 import time
+import traceback
 import zlib
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -206,6 +207,18 @@ def test_only_temporary_failures_are_retried(server: Server, scheme: str, status
     with pytest.raises(FileNotFoundError if scheme == "http" or status == 404 else OSError):
         numbers.compute(**SYNC)
     assert len(server.requests) == attempts
+
+
+@pytest.mark.parametrize("status", [401, 404, 503])
+def test_a_failure_does_not_show_the_password(server: Server, status: int, caplog) -> None:
+    caplog.set_level("INFO", "coterie")
+    url = f"http://me:k7Jw@127.0.0.1:{server.server_port}/data/a"
+    numbers = bag.read_json(url)
+    for read in (lambda: bag.read_json(url), lambda: numbers.compute(**SYNC)):
+        server.faults = [status] * 99
+        with pytest.raises(FileNotFoundError, match=r"http://\*\*\*@") as caught:
+            read()
+        assert "k7Jw" not in "".join(traceback.format_exception(caught.value)) + caplog.text
 
 
 def test_the_retries_of_the_s3_client_are_not_multiplied(server: Server) -> None:

@@ -63,6 +63,9 @@ def with_retries(
         except Exception as error:
             failures += 1
             if failures > len(_pauses_after(error)):
+                # fsspec's message for a failed web request is the URL.
+                if isinstance(error, FileNotFoundError) and "://" in str(error) and len(error.args) == 1:
+                    error.args = (without_password(str(error)),)
                 if failures > 1:
                     error.add_note(f"Reading {without_password(name)} failed {failures} times.")
                     setattr(error, _RETRIED, True)

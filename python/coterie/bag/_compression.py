@@ -16,6 +16,7 @@ from pathlib import PurePath
 from types import ModuleType
 from typing import IO, Any
 
+from coterie._base.address import without_password
 from coterie.exceptions import ConfigError
 
 # The magic number of each compression format. The second alternative for zstd matches a skippable frame.
@@ -72,7 +73,7 @@ def decompressed(file: IO[bytes], kind: str | None, path: str) -> IO[bytes]:
         head, file = peeked(file, 10)
         kind = next((name for name, magic in _MAGIC.items() if re.match(magic, head)), None)
         if kind is None and head and _named(path) and any(stub.startswith(head) for stub in _STUBS):
-            raise EOFError(f"{path} is truncated: it has only {len(head)} bytes")
+            raise EOFError(f"{without_password(path)} is truncated: it has only {len(head)} bytes")
     return file if kind is None else stream_of(_content(file, kind, path))
 
 
@@ -88,7 +89,7 @@ def _content(file: IO[bytes], kind: str, path: str) -> Iterator[bytes]:
             name = {"bz2": "BZ2Decompressor", "xz": "LZMADecompressor", "zstd": "ZstdDecompressor"}[kind]
             yield from _frames(chunks_of(file.read), getattr(library, name))
     except Exception as error:
-        error.add_note(f"{path} cannot be read as {kind}.")
+        error.add_note(f"{without_password(path)} cannot be read as {kind}.")
         raise
 
 

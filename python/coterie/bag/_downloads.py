@@ -56,7 +56,7 @@ def open_url(system: Any, url: str, first: range, stack: contextlib.ExitStack) -
         raise
     except Exception as error:
         # fsspec reports any failure of a web server as a missing file, and programs catch that.
-        missing = FileNotFoundError(url)
+        missing = FileNotFoundError(without_password(url))
         missing.add_note(f"The request failed: {error}")
         raise missing from error
     if part is not None:

@@ -117,6 +117,10 @@ class Stats(Generic[Backend]):
     panicking: bool
     not_ejected: int
 
+    def __repr__(self) -> str:
+        backends = ", ".join(f"{safe_repr(backend)}: {stats!r}" for backend, stats in self.backends.items())
+        return f"Stats(backends={{{backends}}}, panicking={self.panicking}, not_ejected={self.not_ejected})"
+
     @property
     def picks(self) -> int:
         """Number of requests given to all backends."""
