@@ -359,18 +359,6 @@ def test_an_observer_of_an_election_sees_each_leader(connect: Connect) -> None:
     assert next(leaders) is None
 
 
-def test_a_process_that_saw_the_file_empty_does_not_erase_its_token(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    with coterie.connect(f"file://{tmp_path}") as client:
-        with client.lock("new") as lock:
-            first = lock.token
-        # This stands for a process that looked at the file's size before anything was written.
-        monkeypatch.setattr("coterie._cluster.backends.files._size", lambda _: 0)
-        with client.lock("new") as lock:
-            assert lock.token > first
-
-
 def test_tasks_lock_as_threads_do(url: str, settings: dict[str, Any]) -> None:
     async def main() -> None:
         async with (

@@ -1,26 +1,32 @@
-"""The warning about a directory in which file locks may not exclude other processes."""
+"""Refuses a directory in which file locks may not exclude other processes."""
 
 from __future__ import annotations
 
 import os
+import shlex
 from pathlib import Path
 
-from coterie._base.warning import warn_caller
 from coterie._coterie import shared_file_system
+from coterie.exceptions import ConfigError
 
-_warned: set[Path] = set()
+# With a file of this name, the user declares that all processes that use its directory, or one below it,
+# share their locks.
+_MARKER = ".locks-are-shared"
 
 
-def warn_if_locks_are_not_shared(directory: Path) -> None:
-    """Warn once about a directory whose file system may grant a lock twice. The directory need not exist yet."""
+def check_locks_are_shared(directory: Path) -> None:
+    """Raise `ConfigError` if a directory's file system may grant a lock twice. The directory need not exist yet."""
     path = Path(os.path.realpath(directory))
+    upwards = [path, *path.parents]
     # Unlike `Path.exists`, this function never raises.
-    existing = next(filter(os.path.exists, [path, *path.parents]), path)
-    if path in _warned or (file_system := shared_file_system(existing)) is None:
+    existing = next(filter(os.path.exists, upwards), path)
+    file_system = shared_file_system(existing)
+    if file_system is None or any(map(os.path.exists, (each / _MARKER for each in upwards))):
         return
-    _warned.add(path)
-    warn_caller(
-        f"{path} is on a file system that may not share file locks ({file_system}). If another container or machine "
-        "uses this directory too, both can hold the same lock, and stored data can be destroyed: use a local disk or a "
-        "named volume, or run a member there and connect to its address with coterie://"
+    create = "" if existing == path else f"mkdir -p -m 700 {shlex.quote(str(path))} && "
+    raise ConfigError(
+        f"{path} is on a file system that may not share file locks ({file_system}), so two containers or machines "
+        "could hold the same lock, and destroy stored data. Nothing was changed. Use a local disk or a named volume; "
+        "to keep existing data, stop its users and move the directory there. If only one machine or container ever "
+        f"uses the directory, accept the risk with: {create}touch {shlex.quote(str(path / _MARKER))}"
     )

@@ -12,13 +12,11 @@ mod convert;
 mod handles;
 mod queue;
 
-use std::ffi::CString;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use convert::{bytes, keys, text};
 use coterie_core::base::id::NodeId;
 use coterie_core::base::time::Instant;
@@ -35,7 +33,7 @@ use coterie_net::client::{
 use coterie_net::node::{BackupWriter, Certificates, SecretSource};
 use coterie_net::system::may_be_main_thread;
 pub(crate) use handles::{ClientAcquisition, ClientHold, ClientWatch};
-use pyo3::exceptions::{PyResourceWarning, PyValueError};
+use pyo3::exceptions::PyValueError;
 use pyo3::inspect::PyStaticExpr;
 use pyo3::prelude::*;
 use pyo3::types::PyTuple;
@@ -46,8 +44,8 @@ use tokio::sync::oneshot;
 
 use super::member::Setting as _;
 use super::{member, simulated};
+use crate::errors;
 use crate::guard::ProcessBound;
-use crate::{errors, interpreter};
 
 /// The compiled part of a client. Use `coterie.connect`.
 #[pyclass(frozen, module = "coterie._coterie")]
@@ -241,40 +239,6 @@ fn deadline(timeout: Option<f64>) -> Instant {
 
 fn duration(timeout: f64) -> Duration {
     Instant::from_seconds(timeout) - Instant::ZERO
-}
-
-impl Drop for ClientCore {
-    fn drop(&mut self) {
-        let Some(client) = self.client.here() else { return };
-        let held = client.held();
-        let Some(name) = held.first().filter(|_| !client.is_closed()) else { return };
-        let name = String::from_utf8_lossy(name);
-        let message = format!(
-            "a client was dropped while it held '{name}', which is free now: keep the client, or close it"
-        );
-        // The warning is skipped if the interpreter is shutting down.
-        interpreter::try_attach(|py| {
-            // The client may be dropped while an exception propagates, and no Python code may run until that is set aside.
-            let propagating = PyErr::take(py);
-            if let Err(error) = report_dropped_locks(py, &held, message) {
-                // A warnings filter has turned the warning into an exception, which a destructor cannot raise.
-                error.write_unraisable(py, None);
-            }
-            if let Some(error) = propagating {
-                error.restore(py);
-            }
-        });
-    }
-}
-
-fn report_dropped_locks(py: Python<'_>, names: &[Bytes], warning: String) -> PyResult<()> {
-    // The import fails while the interpreter removes its modules.
-    if let Ok(module) = py.import("coterie._cluster.client.dropped") {
-        let names: Vec<&[u8]> = names.iter().map(AsRef::as_ref).collect();
-        module.call_method1("log_dropped_locks", (names,))?;
-    }
-    let Ok(warning) = CString::new(warning) else { return Ok(()) };
-    PyErr::warn(py, &py.get_type::<PyResourceWarning>(), &warning, 1)
 }
 
 impl ClientCore {

@@ -242,12 +242,6 @@ impl Client {
     pub fn is_closed(&self) -> bool {
         self.inner.is_closed()
     }
-
-    /// Returns the names of the locks and elections that the client holds. They are lost when the client is
-    /// dropped.
-    pub fn held(&self) -> Vec<Bytes> {
-        self.inner.leases.held()
-    }
 }
 
 /// When dropped, closes the client's transport and runs the callback. Each of the client's final requests holds a

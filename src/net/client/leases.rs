@@ -325,11 +325,9 @@ impl LeaseClaim {
 }
 
 impl LeaseRenewer {
-    /// Returns the names of the locks that are held.
-    pub(super) fn held(&self) -> Vec<Bytes> {
-        let state = locked(&self.state);
-        let names = state.leases.values().flat_map(|lease| &lease.names);
-        names.filter(|(_, used)| used.lost.is_some()).map(|(name, _)| name.clone()).collect()
+    /// Returns the earliest time at which a member could let a lease expire, unless the lease is lost.
+    pub(super) fn trusted_until(&self, lease: LeaseId) -> Option<Instant> {
+        locked(&self.state).leases.get(&lease).map(|lease| lease.trusted_until)
     }
 
     /// Whether this client has the lease and does not know it to be lost. The clock is not checked.

@@ -51,6 +51,12 @@ impl Lost {
         self.over.load(Ordering::Acquire)
     }
 
+    /// Returns how long the lock's lease lasts if no further renewal succeeds.
+    pub fn time_left(&self) -> Duration {
+        let left = |inner: Arc<ClientInner>| Some(inner.leases.trusted_until(self.lease)? - inner.now());
+        self.inner.upgrade().and_then(left).unwrap_or_default()
+    }
+
     /// Calls `hear` on the thread that notices the loss, or at once if the lock is lost already. `hear` must
     /// not block. Returns an id for [`Lost::stop_listening`].
     pub fn listen(&self, hear: impl FnOnce() + Send + 'static) -> u64 {

@@ -28,6 +28,7 @@ def macos(monkeypatch: pytest.MonkeyPatch) -> Mock:
     monkeypatch.setattr(fcntl, "F_FULLFSYNC", FULL, raising=False)
     monkeypatch.setattr(fcntl, "fcntl", system.fcntl)
     monkeypatch.setattr(os, "fsync", system.fsync)
+    monkeypatch.delattr(os, "fdatasync", raising=False)
     return system
 
 
@@ -37,12 +38,12 @@ def test_a_file_of_an_archive_and_its_new_directory_are_fully_synced(macos: Mock
     macos.fsync.assert_not_called()
 
 
-def test_each_token_and_the_name_of_a_new_lock_are_fully_synced(macos: Mock, tmp_path: Path) -> None:
+def test_each_token_and_the_name_of_a_new_counter_are_fully_synced(macos: Mock, tmp_path: Path) -> None:
     with coterie.connect(f"file://{tmp_path}") as client:
         for _ in range(2):
             with client.lock("door"):
                 pass
-    assert macos.inodes == [(tmp_path / name).stat().st_ino for name in ("door.lock", "", "door.lock")]
+    assert macos.inodes == [(tmp_path / name).stat().st_ino for name in (".tokens", "", ".tokens")]
     macos.fsync.assert_not_called()
 
 

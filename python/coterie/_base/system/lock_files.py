@@ -8,6 +8,14 @@ import sys
 from pathlib import Path
 from urllib.parse import quote, unquote, urlsplit
 
+from coterie._base.system import files
+
+
+def sync_data(descriptor: int) -> None:
+    """Flush a file's content to disk. On Linux, that spares the wait for the file system's journal."""
+    getattr(os, "fdatasync", files.sync)(descriptor)
+
+
 if sys.platform == "win32":
     import time
 
@@ -72,6 +80,6 @@ else:
         except FileNotFoundError:
             return Bell(descriptor)  # the file was deleted, so nobody will lock it
         try:
-            return Bell(other)
+            return Bell(other if os.path.sameopenfile(other, descriptor) else descriptor)
         finally:
             os.close(other)

@@ -69,7 +69,6 @@ class Claims(Server):
                 try:
                     answered = False
                     if (hold := claim.attempt(limit)) is not None:
-                        hold.name = encoded(name)
                         return hold
                     answered = True
                     if not should_stop(until, stop):

@@ -1,12 +1,18 @@
 """Locks and elections between processes of one machine, by a locked file for each name.
 
-The operating system unlocks the file when its holder ends. The file begins with a futex word, on which
-waiting processes sleep. After it come the latest token and the value that a leader publishes. The file stays
-after the release of the lock, so that tokens keep growing.
+The operating system unlocks the file when its holder ends. The file begins with a futex word, on which waiting
+processes sleep, and a byte that they set. After these come the latest token and the value that a leader publishes.
+
+A released lock's file is deleted, so tokens come from the directory's counter. A file is deleted only while it is
+locked, and whoever locks one checks that its path still leads to it. A lock that is in demand keeps its file a little
+longer, because creating one takes most of an acquisition's time.
+
+Releases up to 0.9.0 count only in the lock's own file. They write a token without a plus sign, and such a file stays.
 """
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import functools
 import os
@@ -19,10 +25,11 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from coterie._base.durable import make_directories
-from coterie._base.file_locks import warn_if_locks_are_not_shared
+from coterie._base.file_locks import check_locks_are_shared
 from coterie._base.system import at_fork, files, lock_files, memory_files
 from coterie._base.system.clocks import now
 from coterie._cluster.backends.core import Backend, should_stop, value_bytes
+from coterie._cluster.backends.file_tokens import TokenCounter, clock_token
 from coterie._cluster.client.keys import encoded
 from coterie._cluster.client.values import Key, RawEntry, Value
 from coterie.exceptions import ConfigError, StoppedError, StorageError, UnavailableError
@@ -30,11 +37,12 @@ from coterie.exceptions import ConfigError, StoppedError, StorageError, Unavaila
 # Seconds between a waiter's attempts to lock the file. The waiter wakes at once if the holder releases the
 # lock, but not if the holder dies.
 _NAP = 0.02
-# Seconds before an election candidate retries, if a leader lookup has locked the file for a moment.
+# Seconds before a caller retries, if a leader lookup or a deletion has locked the file for a moment.
 _PROBE = 0.0005
 # The maximum number of leaderless elections that a client remembers.
 _VACANT_MAX = 1024
-# The byte offset of the token in the file.
+# The byte offsets of the waiters' mark and of the token in the file.
+_MARK = 4
 _HEAD = 8
 # Seconds between checks that the lock file still exists, while a caller waits for the lock to be lost.
 _POLL_INTERVAL = 0.5
@@ -44,31 +52,55 @@ _NAME_MAX = 200
 # opening the file is most of an acquisition's cost. The period is short, so a process that locks in a loop
 # must often reopen the file, which gives waiters a chance to get the lock.
 _REUSE_FOR = 0.005
-# The maximum number of unlocked files that a process keeps open.
+# A lock is in demand if a process asks for it again within this many seconds of its release.
+_DEMAND_WITHIN = 0.005
+# The maximum number of unlocked files that a process keeps open, or has yet to delete.
 _IDLE_MAX = 16
 
 
 class _File:
     """The open file of a lock."""
 
-    def __init__(self, path: Path, reuse_for: float) -> None:
+    def __init__(self, path: str, reuse_for: float) -> None:
         self.path = path
         self.key = os.fsencode(path)
         self.reusable_until = now() + reuse_for
         self.process = os.getpid()
-        self.descriptor = files.open_file(path, os.O_RDWR | os.O_CREAT)
+        self.is_in_demand = now() - _RELEASED.get(path, (-inf,))[0] < _DEMAND_WITHIN
+        #: Whether the file holds the only record of its tokens, and so must stay.
+        self.is_permanent = False
+        self._bell: lock_files.Bell | None = None
         try:
-            if _size(self.descriptor) < _HEAD:
+            self.descriptor = files.open_file(path, os.O_RDWR | os.O_CREAT)
+        except (FileNotFoundError, NotADirectoryError):
+            make_directories(Path(path).parent)
+            self.descriptor = files.open_file(path, os.O_RDWR | os.O_CREAT)
+        try:
+            # The inode identifies this file, because no other file gets it while the descriptor is open.
+            self._status = os.fstat(self.descriptor)
+            if self._status.st_size < _HEAD:
                 # Extend the file by writing a byte that is never read. `ftruncate` could cut off data that
                 # another process has written since.
                 files.write_at(self.descriptor, b"\0", _HEAD - 1)
-            # The inode identifies this file, because no other file gets it while the descriptor is open.
-            self._status = os.fstat(self.descriptor)
-            self.bell = lock_files.open_bell(path, self.descriptor)
         except BaseException:
             os.close(self.descriptor)
             raise
         _OPEN.add(self)
+
+    def bell(self) -> lock_files.Bell:
+        """Return the file's futex. It is mapped at its first use, which most locks never need."""
+        if self._bell is None:
+            self._bell = lock_files.open_bell(Path(self.path), self.descriptor)
+        return self._bell
+
+    def listen(self) -> int:
+        """Tell the holder that somebody waits, and return how often the bell has rung."""
+        self.is_in_demand = True
+        files.write_at(self.descriptor, b"\1", _MARK)
+        return self.bell().count()
+
+    def _is_awaited(self) -> bool:
+        return files.read_at(self.descriptor, 1, _MARK) == b"\1"
 
     def nap(self, rung: int, seconds: float) -> None:
         """Wait for at most `seconds` until the bell (the file's futex) has rung more than `rung` times."""
@@ -77,14 +109,14 @@ class _File:
             # Waiting on the futex would block all greenlets, including the one that holds the lock.
             time.sleep(seconds)
         else:
-            self.bell.wait(rung, seconds)
+            self.bell().wait(rung, seconds)
 
     def lock(self) -> bool:
         """Lock the file, and return True; return False if another process has locked it."""
         return files.try_lock(self.descriptor)
 
     def is_only_probed(self) -> bool:
-        """Return whether nobody holds the lock. If so, a failed `lock` call only collided with a leader query."""
+        """Return whether nobody holds the lock. If so, a failed `lock` call only collided with a shared lock."""
         if is_free := files.try_lock(self.descriptor, shared=True):
             files.unlock(self.descriptor)
         return is_free
@@ -97,29 +129,52 @@ class _File:
             return None
         return status.st_size if os.path.samestat(status, self._status) else None
 
-    def stamp(self, value: bytes, size: int) -> int:
+    def stamp(self, value: bytes, size: int, timeout: float | None = None) -> int:
         """Write the next token and the holder's value to the locked file, and return the token.
 
-        `size` is the file's current size.
+        `size` is the file's current size. Without a `timeout` for the counter, the file counts on by itself.
         """
-        token = _read(self.descriptor, size)[0] + 1
-        written = b"%d %b" % (token, value)
+        last, _, self.is_permanent = _read(self.descriptor, size)
+        token = last + 1
+        if timeout is not None and not self.is_permanent:
+            try:
+                with TokenCounter(self.path, timeout) as counter:
+                    token = counter.advance(token)
+            except PermissionError:  # the directory or its counter belongs to another user
+                self.is_permanent = True
+        if self.is_permanent:
+            token = max(token, clock_token())
+        written = (b"%d %b" if self.is_permanent else b"+%d %b") % (token, value)
         # Write the token and the value in one call, and truncate afterwards, so that readers always see both.
         files.write_at(self.descriptor, written, _HEAD)
         if size > _HEAD + len(written):
             os.ftruncate(self.descriptor, _HEAD + len(written))
-        # Tokens must keep growing even after a power loss.
-        files.sync(self.descriptor)
-        if token == 1:  # the file is new, so sync its directory entry too
-            files.sync_directory(self.path.parent)
+        if self.is_permanent:  # tokens must keep growing even after a power loss
+            files.sync(self.descriptor)
         return token
 
-    def set_aside(self) -> None:
-        """Keep the unlocked file for the next acquisition, or close it."""
-        if len(_IDLE) >= _IDLE_MAX:
-            _close_idle()
-        if now() >= self.reusable_until or _IDLE.setdefault(self.path, self) is not self:
+    def release(self, *, is_current: bool) -> None:
+        """Unlock the file, and delete it now or later. `is_current` says whether its path still leads to it."""
+        stays = self.is_in_demand or self.is_permanent or self._is_awaited()
+        if is_current and not stays:
+            with contextlib.suppress(OSError):  # Windows deletes no open file
+                os.unlink(self.key)  # noqa: PTH108 - `Path` is slower
+        # Closing alone would not unlock the file while a forked child process still has its copy open.
+        files.unlock(self.descriptor)
+        if stays or self._is_awaited():
+            self.bell().ring()
+        if len(_RELEASED) > _IDLE_MAX or len(_IDLE) >= _IDLE_MAX:
+            _tidy()
+        released = now()
+        _RELEASED[self.path] = released, stays and not self.is_permanent
+        if not stays or released >= self.reusable_until or _IDLE.setdefault(self.path, self) is not self:
             self.close()
+
+    def abandon(self) -> None:
+        """Close a deleted file, and wake the next process that waits for it."""
+        if self._bell is not None:
+            self._bell.ring()
+        self.close()
 
     def close(self) -> None:
         """Close the file. A forked child process closes its own copy."""
@@ -146,6 +201,9 @@ class _FileHold:
         """Return whether the lock is lost. If its file was deleted, others may lock a new file."""
         return self not in _HELD or self._file.process != os.getpid() or self._file.size() is None
 
+    def time_left(self) -> float:
+        return inf
+
     def wait_lost(self, timeout: float | None) -> bool:
         end = inf if timeout is None else now() + timeout
         while not self.is_lost() and (left := end - now()) > 0:
@@ -159,11 +217,8 @@ class _FileHold:
         # release could otherwise unlock the file after it has been reused for another acquisition.
         if _HELD.pop(self, None) is None:
             return None
-        # Closing alone would not unlock the file while a forked child process still has its copy open.
-        files.unlock(self._file.descriptor)
-        self._file.bell.ring()
         self._latch.release()
-        self._file.set_aside()
+        self._file.release(is_current=was_held)
         return was_held
 
 
@@ -172,14 +227,40 @@ _OPEN: set[_File] = set()
 # Maps each lock that this process holds to the client that acquired it.
 _HELD: dict[_FileHold, object] = {}
 # Open files that are not locked. A thread removes a file from this dict before using the file.
-_IDLE: dict[Path, _File] = {}
+_IDLE: dict[str, _File] = {}
+# When this process has released its latest locks, and whether it has yet to delete their files.
+_RELEASED: dict[str, tuple[float, bool]] = {}
 
 
-def _close_idle() -> None:
+@atexit.register
+def _tidy() -> None:
+    """Close and delete the files of the locks that this process has released."""
     with contextlib.suppress(KeyError):
         while True:
             if (file := _IDLE.popitem()[1]).process == os.getpid():
                 file.close()
+    with contextlib.suppress(KeyError):
+        while True:
+            path, (_, is_left) = _RELEASED.popitem()
+            if is_left:
+                with contextlib.suppress(OSError):  # the next holder tries again
+                    _delete_if_free(Path(path))
+
+
+def _delete_if_free(path: Path) -> None:
+    descriptor = files.open_file(path, os.O_RDONLY)
+    try:
+        # A shared lock does not pass for a holder. So it takes the counter's lock to exclude other deletions.
+        with TokenCounter(str(path), _NAP) as counter:
+            is_free = files.try_lock(descriptor, shared=True)
+            if is_free and os.path.samestat(os.fstat(descriptor), path.stat()):
+                token, _, is_permanent = _read(descriptor, _size(descriptor))
+                if not is_permanent:
+                    if token > counter.stored:
+                        counter.advance(token)
+                    path.unlink()
+    finally:
+        files.unlock_and_close(descriptor)
 
 
 def _close_in_child() -> None:
@@ -189,6 +270,7 @@ def _close_in_child() -> None:
         file.close()
     _IDLE.clear()
     _HELD.clear()
+    _RELEASED.clear()
 
 
 at_fork(after_in_child=_close_in_child)
@@ -207,10 +289,10 @@ class FilesCore(Backend):
                 raise ConfigError(f"{url!r} works only on Linux; use file:// with the path of a directory")
             if not parts.netloc or parts.path.strip("/"):
                 raise ConfigError(f"{url!r} must have the form shm://name")
-            self._directory = memory_files.DIRECTORY / f"coterie-{parts.netloc}"
+            self._directory = str(memory_files.DIRECTORY / f"coterie-{parts.netloc}")
         elif (directory := lock_files.directory_of(url)) is not None:
-            warn_if_locks_are_not_shared(directory)
-            self._directory = directory
+            check_locks_are_shared(directory)
+            self._directory = str(directory)
         else:
             raise ConfigError(
                 f"{url!r} must name a directory on this machine, such as file:///run/lock/app or file:///C:/locks"
@@ -219,7 +301,7 @@ class FilesCore(Backend):
         # than opening. An open file would also keep its file system busy.
         self._reuse_for = _REUSE_FOR if parts.scheme == "shm" else 0.0
         # For each election that had no leader when it was last probed, the `_state` of its file at that time.
-        self._vacant: dict[Path, tuple[int, ...]] = {}
+        self._vacant: dict[str, tuple[int, ...]] = {}
 
     def acquire(
         self,
@@ -232,29 +314,27 @@ class FilesCore(Backend):
         lock_kind: str = "lock",
         stop: threading.Event | None = None,
     ) -> _FileHold | None:
-        elects = self.elects(lock_kind)
-        path = _path(self._directory, encoded(name), elects)
+        path = _path(self._directory, encoded(name), self.elects(lock_kind))
         value = value_bytes(value)
         try:
             if (hold := self._lock_again(path, value)) is not None:
                 return hold
             until = inf if wait is None else now() + wait
-            make_directories(self._directory)
-            return self._wait(path, value, until, stop, timeout if elects else None)
+            return self._wait(path, value, until, stop, timeout)
         except UnavailableError:  # it is a subclass of `OSError`, but must not be wrapped
             raise
         except OSError as error:
-            raise StorageError(f"{path}: {error.strerror}", path=str(path)) from error
+            raise StorageError(f"{path}: {error.strerror}", path=path) from error
 
-    def _lock_again(self, path: Path, value: bytes) -> _FileHold | None:
+    def _lock_again(self, path: str, value: bytes) -> _FileHold | None:
         """Lock a file that is still open from the last acquisition; return None if that is not possible at once."""
         # Check the pid: a fork in C code skips `_close_in_child`, so parent and child could both get the lock.
         if self._closed or (file := _IDLE.pop(path, None)) is None or file.process != os.getpid():
             return None
         try:
             # Check the size, because the file's futex (`bell`) is mapped into memory. If somebody has
-            # truncated the file, accessing the futex would crash the process.
-            if now() < file.reusable_until and file.lock() and (size := file.size() or 0) >= _HEAD:
+            # truncated the file, accessing the futex would crash the process, and its last token is gone.
+            if now() < file.reusable_until and file.lock() and (size := file.size() or 0) > _HEAD:
                 return _FileHold(file, file.stamp(value, size), self)
         except BaseException:
             file.close()
@@ -263,15 +343,14 @@ class FilesCore(Backend):
         return None
 
     def _wait(
-        self, path: Path, value: bytes, until: float, stop: threading.Event | None, probes: float | None
+        self, path: str, value: bytes, until: float, stop: threading.Event | None, timeout: float
     ) -> _FileHold | None:
-        """Lock a file. A candidate waits up to `probes` extra seconds if only leader queries are blocking it."""
+        """Lock a file. Wait up to `timeout` extra seconds if only shared locks are in the way."""
         file = _File(path, self._reuse_for)
         is_probed = False
+        rung = None
         try:
             while not self._closed:
-                # Read the futex's counter before trying the lock, so that the wait below cannot miss a release.
-                rung = file.bell.count()
                 is_locked = file.lock()
                 # Check for deletion after trying the lock, because an earlier check could be out of date by then.
                 if (size := file.size()) is None:  # the file was deleted, and other processes lock a new one
@@ -279,17 +358,21 @@ class FilesCore(Backend):
                     # would close the old file twice.
                     stale = file
                     file = _File(path, self._reuse_for)
-                    stale.close()
+                    stale.abandon()
+                    rung = None
                     continue
                 if is_locked:
-                    return _FileHold(file, file.stamp(value, size), self)
+                    return _FileHold(file, file.stamp(value, size, timeout), self)
                 if not should_stop(until, stop):
-                    file.nap(rung, min(_NAP, max(0.0, until - now())))
+                    if rung is not None:
+                        file.nap(rung, min(_NAP, max(0.0, until - now())))
+                    # Read the futex's counter before trying the lock, so that the next wait cannot miss a release.
+                    rung = file.listen()
                     continue
-                is_probed = probes is not None and not should_stop(inf, stop) and file.is_only_probed()
-                if not is_probed or now() >= until + (probes or 0):
+                is_probed = not should_stop(inf, stop) and file.is_only_probed()
+                if not is_probed or now() >= until + timeout:
                     break
-                file.nap(rung, _PROBE)
+                time.sleep(_PROBE)
         except BaseException:
             file.close()
             raise
@@ -298,7 +381,7 @@ class FilesCore(Backend):
             raise StoppedError("stopped: the client is closed")
         if is_probed:
             raise UnavailableError(
-                f"{path} has no leader, but a process that asks for the leader has not let go of the file for {probes:g} "
+                f"{path} has no holder, but a process that reads it has not let go of the file for {timeout:g} "
                 "seconds: it may be suspended"
             )
         return None
@@ -306,14 +389,14 @@ class FilesCore(Backend):
     def holder(self, name: Key, _timeout: float) -> RawEntry | None:
         """Return an election's leader as an entry with the file's path as its key; None without a leader."""
         path = _path(self._directory, encoded(name), True)
-        with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
+        with contextlib.suppress(FileNotFoundError), Path(path).open("rb") as file:
             # If there was no leader, skip the lookup until the file changes, as it does with every new leader. A lookup
             # locks the file briefly, and candidates on older Coterie releases give up if they find it locked.
             if self._vacant.get(path) == _state(file.fileno()):
                 return None
             # The shared lock is granted only if there is no leader.
             if not files.try_lock(file.fileno(), shared=True):
-                token, value = _read(file.fileno(), _size(file.fileno()))
+                token, value, _ = _read(file.fileno(), _size(file.fileno()))
                 # If the file has no token yet, the first candidate has not finished its campaign.
                 return (os.fsencode(path), value, token, token, 1, 0) if token else None
             if len(self._vacant) >= _VACANT_MAX:
@@ -327,7 +410,7 @@ class FilesCore(Backend):
         for hold, client in _HELD.copy().items():
             if client is self:
                 hold.release(0.0)
-        _close_idle()
+        _tidy()
 
 
 def _size(descriptor: int) -> int:
@@ -340,19 +423,21 @@ def _state(descriptor: int) -> tuple[int, ...]:
     return status.st_ino, status.st_ctime_ns, _read(descriptor, status.st_size)[0]
 
 
-def _read(descriptor: int, size: int) -> tuple[int, bytes]:
-    """Return the latest token, and the value of its holder."""
+def _read(descriptor: int, size: int) -> tuple[int, bytes, bool]:
+    """Return the latest token, the value of its holder, and whether the file must stay."""
+    if size <= _HEAD:
+        return 0, b"", False
     token, _, value = files.read_at(descriptor, size, _HEAD).partition(b" ")
-    return int(token or b"0"), value
+    # After a power loss, a file that was not synced may be filled with zeros.
+    return int(token.strip(b"\0") or b"0"), value, token.isdigit()
 
 
 @functools.lru_cache(maxsize=128)
-def _path(directory: Path, name: bytes, elects: bool) -> Path:
+def _path(directory: str, name: bytes, elects: bool) -> str:
     """Return the path of a lock's file. The file name is the quoted lock name, or a prefix and a hash if long."""
     quoted = lock_files.quote_name(name)
     ending = "election" if elects else "lock"
-    if len(quoted) <= _NAME_MAX:
-        return directory / f"{quoted}.{ending}"
-    digest = sha256(name).hexdigest()
-    # The hyphen and the hash take 65 characters.
-    return directory / f"{quoted[: _NAME_MAX - 65]}-{digest}.{ending}"
+    if len(quoted) > _NAME_MAX:
+        # The hyphen and the hash take 65 characters.
+        quoted = f"{quoted[: _NAME_MAX - 65]}-{sha256(name).hexdigest()}"
+    return f"{directory.rstrip(os.sep)}{os.sep}{quoted}.{ending}"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
-import warnings
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable
@@ -14,7 +13,6 @@ from typing import Protocol
 
 from coterie._base.system.clocks import now
 from coterie._cluster.client.cores import OUTAGES
-from coterie._cluster.client.dropped import log_dropped_locks
 from coterie.exceptions import CoterieError
 
 #: The safety margin for clock drift, as a fraction of a lock's time to live.
@@ -42,8 +40,6 @@ class RenewedHold(ABC):
     """A `Hold` that expires `ttl` seconds after its last renewal was requested (the time `asked`)."""
 
     lease = 0
-    #: The name of the lock, once `acquire` has returned it.
-    name: bytes | None = None
 
     def __init__(self, core: Renewer, key: bytes, token: int, ttl: float, asked: float) -> None:
         self.key = key
@@ -76,6 +72,10 @@ class RenewedHold(ABC):
     def is_lost(self) -> bool:
         """Return whether the lock is lost. In a forked child it always is: only the parent holds it."""
         return os.getpid() != self._process or now() >= self._until
+
+    def time_left(self) -> float:
+        """Return the seconds for which the lock stays held if no further renewal succeeds."""
+        return max(0.0, self._until - now())
 
     def wait_lost(self, timeout: float | None) -> bool:
         end = inf if timeout is None else now() + timeout
@@ -130,9 +130,6 @@ class RenewedHold(ABC):
 class Background:
     """A thread that runs while it has work to do and the client is still referenced."""
 
-    # Seconds that a new thread waits before it begins.
-    _pause = 0.0
-
     def __init__(self) -> None:
         self._begin()
 
@@ -158,19 +155,18 @@ class Background:
         name = f"coterie-{type(self).__name__.lower()}"
         reference = weakref.ref(self)
         self._thread = threading.Thread(
-            target=_work_all, args=(reference, self._news, self._pause), name=name, daemon=True
+            target=_work_all, args=(reference, self._news), name=name, daemon=True
         )
         self._thread.start()
         return True
 
 
-def _work_all(reference: weakref.ref[Background], news: threading.Event, pause: float) -> None:
-    news.wait(pause)
+def _work_all(reference: weakref.ref[Background], news: threading.Event) -> None:
     while (background := reference()) is not None:
         # Clear the event before the work, so that a notification during the work ends the wait below.
         news.clear()
         seconds = background.work()
-        del background  # so that an unreferenced client is freed, and its locks expire
+        del background  # so that an unreferenced client is freed
         if seconds is None:
             return
         news.wait(seconds)
@@ -178,10 +174,6 @@ def _work_all(reference: weakref.ref[Background], news: threading.Event, pause: 
 
 class Renewals(Background):
     """Renews locks."""
-
-    # Delay the thread's start, because the program may drop a client right after acquiring a lock. If the
-    # thread were using the client at that moment, the client would survive until the next garbage collection.
-    _pause = 0.05
 
     def _begin(self) -> None:
         super()._begin()
@@ -258,18 +250,6 @@ class Renewals(Background):
             for hold in list(self._held):
                 hold.release(CLOSE_TIMEOUT)
         self._held.clear()
-
-    def __del__(self) -> None:
-        if os.getpid() != self._process:
-            return
-        log_dropped_locks(hold.name for hold in self._held if hold.name is not None)
-        for hold in self._held:
-            name = hold.key.decode(errors="backslashreplace")
-            warnings.warn(
-                f"a client was dropped while it held {name!r}, which is no longer renewed: keep the client, or close it",
-                ResourceWarning,
-                stacklevel=1,
-            )
 
 
 class Cleanups(Background):

@@ -11,6 +11,7 @@ from os import getpid
 from typing import Any, Generic, NoReturn, Protocol, Self, TypeVar, cast
 
 from coterie._base.system import at_fork, forks
+from coterie._cluster.client.kept import let_go_of_core
 from coterie._coterie import forks_generation
 
 _T = TypeVar("_T")
@@ -165,6 +166,7 @@ class Connection(Generic[_Core]):
         """Close the core of this process. It stays closed in processes that are forked later."""
         forks.notice()
         self._was_closed = True
+        let_go_of_core(self)
         return self.opened().close()
 
     def can_reopen(self) -> bool:

@@ -16,8 +16,8 @@ from coterie._cluster.client.values import Key
 # The store, the name and the kind of a lock.
 _LockId = tuple[object, Key, str]
 
-# The client of this process that has last acquired each lock. The references are weak, because a client that is
-# garbage collected releases its locks.
+# The client of this process that has last acquired each lock. The references are weak, so that a client is
+# freed once it is closed.
 _holders: dict[_LockId, weakref.ref[HeldLocks]] = {}
 at_fork(after_in_child=_holders.clear)
 

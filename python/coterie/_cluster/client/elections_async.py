@@ -9,6 +9,7 @@ from coterie._base.exports import public
 from coterie._cluster.client.arguments import wait_timeout
 from coterie._cluster.client.bases import BaseElection
 from coterie._cluster.client.holds import lost_error, shown
+from coterie._cluster.client.kept import keep_alive, let_go
 from coterie._cluster.client.locks_async import Lost
 from coterie._cluster.client.loops import Core, Hold
 from coterie._cluster.client.tasks import first_revision, owner
@@ -67,6 +68,7 @@ class Election(BaseElection[Core, Hold]):
         if hold is None:
             return None
         self._holds.add(owner(), hold)
+        keep_alive(hold, self._core, self)
         return hold.token
 
     async def resign(self) -> None:
@@ -80,6 +82,7 @@ class Election(BaseElection[Core, Hold]):
         hold = self._leading()
         # Forget the leadership before sending the request, so that this object stops leading even if no member answers.
         self._holds.take(owner())
+        let_go(hold)
         if await hold.release(self._timeout) is False:
             raise lost_error(self._name, hold.token)
 

@@ -9,6 +9,7 @@ from typing import Self, TypeVar
 from coterie._base.exports import public
 from coterie._cluster.client.bases import BaseLease
 from coterie._cluster.client.holds import checked_ttl, lost_error
+from coterie._cluster.client.kept import keep_alive, let_go
 from coterie._cluster.client.locks_async import Lost
 from coterie._cluster.client.loops import Core, Hold
 from coterie._cluster.client.values import Key, Value
@@ -79,6 +80,7 @@ class KeyLease(BaseLease[Core, Hold]):
                 await self._core.compare_and_swap(key, None, revision, None, self._timeout)
             # Forget the key only after it is deleted, so that a failed release can be retried.
             self._revisions.pop(key, None)
+        let_go(self._hold)
         await self._hold.release(self._timeout)
 
     async def __aenter__(self) -> Self:
@@ -121,4 +123,7 @@ async def open_lease(
     if not hold.lease:
         await hold.release(timeout)
         raise RequestError(NO_LEASES)
-    return kind(core, name, hold, timeout)
+    lease = kind(core, name, hold, timeout)
+    if not isinstance(lease, RecipeLease):  # that one ends with its recipe, which the program may drop
+        keep_alive(hold, core, lease)
+    return lease

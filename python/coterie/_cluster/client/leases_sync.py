@@ -11,6 +11,7 @@ from coterie._base.exports import public
 from coterie._cluster.client.bases import BaseLease
 from coterie._cluster.client.cores import Core, Hold
 from coterie._cluster.client.holds import checked_ttl, lost_error
+from coterie._cluster.client.kept import keep_alive, let_go
 from coterie._cluster.client.locks_sync import Lost
 from coterie._cluster.client.values import Key, Value
 from coterie.exceptions import RequestError, UnavailableError, _LockUnansweredError, _refusal_of
@@ -77,6 +78,7 @@ class KeyLease(BaseLease[Core, Hold]):
                 self._core.compare_and_swap(key, None, revision, None, self._timeout)
             # Forget the key only after it is deleted, so that a failed release can be retried.
             self._revisions.pop(key, None)
+        let_go(self._hold)
         self._hold.release(self._timeout)
 
     def __enter__(self) -> Self:
@@ -119,4 +121,7 @@ def open_lease(
     if not hold.lease:
         hold.release(timeout)
         raise RequestError(NO_LEASES)
-    return kind(core, name, hold, timeout)
+    lease = kind(core, name, hold, timeout)
+    if not isinstance(lease, RecipeLease):  # that one ends with its recipe, which the program may drop
+        keep_alive(hold, core, lease)
+    return lease

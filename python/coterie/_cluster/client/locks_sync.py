@@ -13,6 +13,7 @@ from coterie._cluster.client.cores import Core, Hold
 from coterie._cluster.client.deadlocks import HeldLocks
 from coterie._cluster.client.holders import Labels
 from coterie._cluster.client.holds import checked_ttl, lock_timeout, lost_error, shown, timeout_error
+from coterie._cluster.client.kept import keep_alive, let_go
 from coterie._cluster.client.threads import Scopes, owner
 from coterie._cluster.client.values import Key
 from coterie.exceptions import CoterieError, RequestError, _LockUnansweredError
@@ -49,6 +50,7 @@ class _Lock(BaseLock[Core, Hold]):
     _state: Reentrance[Lock] | None = None
     # Of the latest `acquire` that no member has answered: see `_LockUnansweredError`.
     _was_unavailable = False
+    _keeps_client = True
 
     def __init__(
         self,
@@ -107,9 +109,11 @@ class _Lock(BaseLock[Core, Hold]):
             self._holds.was_refused = True
             self._holds.silence = silence
             return False
-        self._holds.add(owner(), hold)
+        self._holds.add(caller := owner(), hold)
+        if self._keeps_client:
+            keep_alive(hold, self._core, self)
         if self._held_locks is not None:
-            self._held_locks.add(self._name, self._lock_kind, owner(), hold)
+            self._held_locks.add(self._name, self._lock_kind, caller, hold)
         return True
 
     def release(self) -> None:
@@ -126,6 +130,7 @@ class _Lock(BaseLock[Core, Hold]):
         """
         if (hold := self._holds.take(owner())) is None:
             raise RuntimeError("release unlocked lock")
+        let_go(hold)
         if self._held_locks is not None:
             self._held_locks.remove(self._name, self._lock_kind, hold)
         if hold.release(self._timeout) is False:
@@ -160,6 +165,11 @@ class _Lock(BaseLock[Core, Hold]):
             error.add_note(f"releasing the lock failed, too: {problem}")
         if was_cancelled:
             raise lost_error(self._name, token)
+
+
+def hold_of(lock: _Lock) -> Hold:
+    """Return a lock's latest acquisition."""
+    return lock._acquired()  # noqa: SLF001 - a method would be public
 
 
 def why_unanswered(lock: _Lock) -> str | None:
@@ -327,6 +337,9 @@ class RWLock:
 
 class RecipeLock(Lock):
     """A lock with the extra method that recipes need."""
+
+    # It ends with its recipe, which the program may drop.
+    _keeps_client = False
 
     def release_within(self, timeout: float) -> None:
         """Release the lock, and limit this and later requests to `timeout` seconds."""

@@ -14,6 +14,7 @@ from coterie._base.awaitables import POLL_INTERVAL, in_thread
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import seconds
 from coterie._cluster.client.contexts_sync import context_of
+from coterie._cluster.client.kept import keep_with_core, let_go_of_core
 from coterie._cluster.client.members_sync import Members as BlockingMembers
 from coterie._cluster.client.tasks import ClientCore
 from coterie._cluster.connect.interface_async import Client, Members
@@ -61,6 +62,7 @@ class Member(Client):
             timeout = context_of(member).timeout
             core = ClientCore(blocking.runtime_of(member).core.client(self._grace), timeout)
             Client.__init__(self, f"member:{member.name}", core, timeout)
+            keep_with_core(self, core)
             self.members = _Members(core, timeout, member.members)
 
         async with self._changing:
@@ -124,6 +126,7 @@ class Member(Client):
     async def _close(self) -> None:
         if self._running is not None:
             try:
+                let_go_of_core(self._core)
                 await super().close()
             finally:
                 await in_thread(self._running.close)

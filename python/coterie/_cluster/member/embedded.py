@@ -11,7 +11,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from coterie._base.file_locks import warn_if_locks_are_not_shared
+from coterie._base.file_locks import check_locks_are_shared
 from coterie._base.system import at_fork, files, forks
 from coterie._cluster.client.arguments import address, directory_path, peer_addresses, refused
 from coterie._cluster.client.connections import Origin, connection_of, opening
@@ -114,7 +114,7 @@ class Host:
     """Runs the member while this process has the lock of the data directory, and otherwise waits for that lock."""
 
     def __init__(self, name: str, directory: Path, options: dict[str, Any]) -> None:
-        warn_if_locks_are_not_shared(directory)
+        check_locks_are_shared(directory)
         self._name = name
         self._directory = directory
         self._options = options

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Literal
 
-from coterie._base.file_locks import warn_if_locks_are_not_shared
+from coterie._base.file_locks import check_locks_are_shared
 from coterie._cluster.client.arguments import (
     File,
     address,
@@ -22,6 +22,7 @@ from coterie._cluster.client.arguments import (
     text,
     whole_number,
 )
+from coterie._cluster.client.kept import keep_with_core, let_go_of_core
 from coterie._cluster.connect.environment import secret_in
 from coterie._cluster.connect.interface_sync import Client, Members
 from coterie._cluster.connect.urls import member_addresses
@@ -260,7 +261,7 @@ class Member(Client):
         peers = peer_addresses(peers)
         timeout = seconds("timeout", timeout)
         directory = Path(directory_path("data_dir", data_dir)).absolute()
-        warn_if_locks_are_not_shared(directory)
+        check_locks_are_shared(directory)
         listen = _listen(name, listen, advertise, peers, join, directory)
         if join is not None and name not in peers:
             peers = {}  # ignore `peers`: it lists the initial members, and this member is not one of them
@@ -314,6 +315,7 @@ class Member(Client):
         runtime = MemberRuntime(self._member, grace, [dialer, *fallback])
         self._runtime = runtime
         super().__init__(f"member:{name}", runtime.client, timeout)
+        keep_with_core(self, self._core)
         self.members = _Members(runtime.client, timeout, runtime.dialers)
         try:
             if join is None:
@@ -441,6 +443,7 @@ class Member(Client):
         """
         self._runtime.stop_joining()
         # The client is closed before the member, because releasing its locks needs a running member.
+        let_go_of_core(self._core)
         super().close()
         self._runtime.close()
 

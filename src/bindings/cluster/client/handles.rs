@@ -49,6 +49,11 @@ impl ClientHold {
         self.lost.here().is_none_or(|lost| lost.is_lost())
     }
 
+    /// Return the seconds for which the lock's lease lasts if no further renewal succeeds.
+    fn time_left(&self) -> f64 {
+        self.lost.here().map_or(0.0, |lost| lost.time_left().as_secs_f64())
+    }
+
     /// Wait at most ``timeout`` seconds for the lock to be lost, and return whether it has been lost.
     ///
     /// With ``to``, resolve a future when the lock is lost.

@@ -25,13 +25,13 @@ def question(tmp_path: Path) -> Iterator[IO[bytes]]:
 def test_a_campaign_without_waiting_outlasts_a_probe_but_not_a_leader(
     tmp_path: Path, question: IO[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    nap = Mock(side_effect=lambda *_: question.close())
-    monkeypatch.setattr(files._File, "nap", nap)
+    sleep = Mock(side_effect=lambda _: question.close())
+    monkeypatch.setattr(files, "time", Mock(sleep=sleep))
     with coterie.connect(f"file://{tmp_path}", timeout=60) as client:
         first = client.election("chief")
         assert first.campaign(timeout=0) is not None
         assert client.election("chief").campaign(timeout=0) is None
-    assert nap.call_count == 1
+    assert sleep.call_count == 1
 
 
 @pytest.mark.usefixtures("question")
@@ -46,6 +46,7 @@ def test_a_probe_that_never_ends_raises_instead_of_losing_the_election(tmp_path:
 def test_a_vacant_election_is_probed_once_and_each_new_leader_is_seen(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    (tmp_path / "chief.election").write_bytes(bytes(8) + b"1 ")  # a file of 0.9.0, which stays
     try_lock = Mock(wraps=system.try_lock)
     monkeypatch.setattr(system, "try_lock", try_lock)
     with coterie.connect(f"file://{tmp_path}") as one, coterie.connect(f"file://{tmp_path}") as other:

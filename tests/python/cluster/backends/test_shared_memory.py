@@ -23,11 +23,12 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="shm:// needs Li
 
 @pytest.fixture
 def client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[coterie.client.Client]:
-    """A client that reuses its files for as long as a test may take, and whose lock "door" has had token 1."""
+    """A client that reuses its files for as long as a test may take, and whose lock "door" is in demand."""
     monkeypatch.setattr(memory_files, "DIRECTORY", tmp_path)
     monkeypatch.setattr(files, "_REUSE_FOR", 3600)
+    monkeypatch.setattr(files, "_DEMAND_WITHIN", 3600)
     with coterie.connect("shm://app") as client:
-        assert next_token(client) == 1
+        assert next_token(client) < next_token(client)
         yield client
 
 
@@ -48,15 +49,16 @@ def open_files(directory: Path) -> int:
 def test_another_process_keeps_the_lock_and_its_token_counts(
     client: coterie.client.Client, door: Path
 ) -> None:
+    token = next_token(client)
     with door.open("r+b", buffering=0) as file:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         assert not client.lock("door").acquire(blocking=False)
-    assert next_token(client) == 2
-    # As every release writes a token and a value.
+    assert next_token(client) > token
+    # As 0.9.0 writes a token and a value.
     with door.open("r+b", buffering=0) as file:
-        os.pwrite(file.fileno(), b"99 a long value", 8)
-    assert next_token(client) == 100
-    assert door.read_bytes()[8:] == b"100 "
+        os.pwrite(file.fileno(), b"%d a long value" % 2**60, 8)
+    assert next_token(client) == 2**60 + 1
+    assert door.read_bytes()[8:] == b"%d " % (2**60 + 1)
 
 
 def test_a_file_that_was_deleted_or_emptied_since_the_release_is_opened_again(
@@ -65,8 +67,9 @@ def test_a_file_that_was_deleted_or_emptied_since_the_release_is_opened_again(
     shutil.rmtree(door.parent)
     with client.lock("door"), door.open("rb") as file, pytest.raises(BlockingIOError):
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    token = next_token(client)
     door.write_bytes(b"")
-    assert next_token(client) == 1
+    assert next_token(client) > token
 
 
 def test_a_released_lock_stays_lost_when_its_file_is_locked_again(client: coterie.client.Client) -> None:
@@ -83,15 +86,26 @@ def test_a_released_lock_stays_lost_when_its_file_is_locked_again(client: coteri
 @pytest.mark.slow
 def test_threads_get_each_token_once(client: coterie.client.Client) -> None:
     with ThreadPoolExecutor(4) as threads:
-        assert sorted(threads.map(next_token, [client] * 400)) == list(range(2, 402))
+        assert len(set(threads.map(next_token, [client] * 400))) == 400
+
+
+def test_tokens_of_a_reused_file_count_after_its_deletion(
+    client: coterie.client.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("time.time_ns", lambda: 0)
+    token = max(next_token(client) for _ in range(5))
+    client.close()
+    with coterie.connect("shm://app") as other:
+        assert next_token(other) > token
 
 
 def test_few_files_stay_open_and_none_after_the_close(client: coterie.client.Client, door: Path) -> None:
-    for number in range(100):
-        next_token(client, f"door-{number}")
+    for number in range(200):
+        next_token(client, f"door-{number // 2}")
     assert 0 < open_files(door.parent) <= files._IDLE_MAX
     client.close()
     assert open_files(door.parent) == 0
+    assert [each.name for each in door.parent.iterdir()] == [".tokens"]
 
 
 FORKS = read_program(__file__, "lock_after_fork.py")

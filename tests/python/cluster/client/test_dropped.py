@@ -1,4 +1,4 @@
-"""Clients and transactions that a program drops too early."""
+"""Transactions that a program drops too early."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import textwrap
 
 import pytest
 
-from support.programs import read_program, run_python
+from support.programs import run_python
 
 pytestmark = pytest.mark.slow
 
@@ -15,32 +15,6 @@ def errors_of(code: str, **options) -> str:
     done = run_python("-c", "import coterie\n" + textwrap.dedent(code), **options)
     assert done.returncode == 0, done.stderr
     return done.stderr
-
-
-def drop_client(ending: str, tmp_path) -> str:
-    done = run_python("-c", read_program(__file__, "drop_client.py"), ending, cwd=tmp_path)
-    assert done.returncode == 0, done.stderr
-    return done.stderr
-
-
-@pytest.mark.ci
-@pytest.mark.parametrize("ending", ["goes on", "goes on in a thread", "handles an error"])
-def test_the_log_names_the_programs_own_locks_if_it_outlives_their_client(ending, tmp_path) -> None:
-    (line,) = drop_client(ending, tmp_path).splitlines()
-    assert "garbage collected while it held 'cleaner', 'nightly', 'table', 'uploads', so" in line
-
-
-@pytest.mark.parametrize("ending", ["ends", "ends with a slow exit handler"])
-def test_a_program_that_ends_with_its_client_is_quiet(ending, tmp_path) -> None:
-    assert drop_client(ending, tmp_path) == ""
-
-
-def test_a_program_that_ends_with_its_client_is_quiet_under_gevent(tmp_path) -> None:
-    pytest.importorskip("gevent")
-    program = "from gevent import monkey; monkey.patch_all()\n" + read_program(__file__, "drop_client.py")
-    # Free-threaded Python warns that gevent needs the GIL.
-    done = run_python("-W", "ignore:The global interpreter lock", "-c", program, "ends", cwd=tmp_path)
-    assert (done.returncode, done.stderr) == (0, "")
 
 
 @pytest.mark.ci

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import gc
 import signal
 import subprocess
 import sys
 import threading
 import time
-import warnings
 import weakref
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -288,21 +286,3 @@ def test_many_waiters_for_one_lock_all_get_it(cluster: Cluster) -> None:
     assert count == len(clients)
     for client in clients:
         client.close()
-
-
-@pytest.mark.slow
-def test_a_client_that_is_dropped_while_it_leads_says_so() -> None:
-    def lead(*, closes: bool = False) -> None:
-        client = coterie.connect("memory:")
-        assert client.election("cleaner").campaign("worker")
-        if closes:
-            client.close()
-
-    with pytest.warns(ResourceWarning, match="dropped while it held .cleaner."):
-        lead()
-        gc.collect()
-    with warnings.catch_warnings(record=True) as heard:
-        warnings.simplefilter("always")
-        lead(closes=True)
-        gc.collect()
-    assert not heard

@@ -618,19 +618,18 @@ OPENINGS = {
         *(("local", each) for each in (EXT4, NFS, PLAN_9, DOCKER_DESKTOP)),
     ],
 )
-def test_a_file_system_that_may_not_share_locks_gives_one_warning(
+def test_a_file_system_that_may_not_share_locks_is_refused_until_the_risk_is_accepted(
     file_system, opening, kind, tmp_path
 ) -> None:
-    program = f"import coterie, os, sys\n{OPENINGS[opening]}\n{OPENINGS[opening]}"
+    arguments = "-c", f"import coterie, os, sys\n{OPENINGS[opening]}", f"127.0.0.1:{free_ports(1)[0]}"
     variables = {"LD_PRELOAD": str(file_system), "FILE_SYSTEM_TYPE": kind}
-    listen = f"127.0.0.1:{free_ports(1)[0]}"
-    done = run_python("-W", "always::RuntimeWarning", "-c", program, listen, env=variables, cwd=tmp_path)
-    assert done.returncode == 0, done.stderr
-    expected = (
-        f"<string>:2: RuntimeWarning: {tmp_path}/new/store is on a file system that may not share file locks"
-    )
-    assert done.stderr.count("Warning") == done.stderr.count(expected) == (kind != EXT4)
-    assert ("named volume" in done.stderr) == (kind != EXT4)
+    if kind != EXT4:
+        errors = run_python(*arguments, env=variables, cwd=tmp_path).stderr
+        assert f"ConfigError: {tmp_path}/new/store is on a file system that may not share" in errors
+        assert not (tmp_path / "new").exists()
+        subprocess.run(["sh", "-c", errors.rpartition("accept the risk with: ")[2]], check=True)
+    done = run_python(*arguments, env=variables, cwd=tmp_path)
+    assert (done.returncode, done.stderr) == (0, "")
 
 
 @pytest.mark.slow

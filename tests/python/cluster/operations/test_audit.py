@@ -125,8 +125,7 @@ def test_keys_that_vanish_with_their_lease_are_in_the_trail(tmp_path: Path) -> N
         client = coterie.connect(own.url)
         lease = client.lease()
         lease.put("vanishes", "1")
-        with pytest.warns(ResourceWarning):
-            del client, lease
+        client.close()
         eventually(lambda: '"delete":["vanishes"]' in (tmp_path / "audit").read_text())
 
 

@@ -15,7 +15,7 @@ def descriptors():
     return sum(os.path.realpath(link) == path for link in pathlib.Path("/proc/self/fd").iterdir())
 
 
-with open(path) as holder:
+with open(path, "w") as holder:
     fcntl.flock(holder, fcntl.LOCK_EX)
     waiting = threading.Event()
     nap = coterie._cluster.backends.files._File.nap
