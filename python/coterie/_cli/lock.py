@@ -5,16 +5,20 @@ from __future__ import annotations
 import argparse
 import os
 from functools import partial
+from typing import cast
 
 from coterie._base.system import supervision
 from coterie._cli._shared import Parser, complain, positive, with_variables
-from coterie._cli.keys import client_of
-from coterie._cluster.client.locks_sync import Lock, was_unavailable, why_unanswered
+from coterie._cli.keys import client_options
+from coterie._cluster.client.locks_sync import Lock, hold_of, was_unavailable, why_unanswered
+from coterie._cluster.connect.interface_sync import connect
 from coterie.exceptions import ConfigError, CoterieError, LockLostError
 
 # The exit statuses: `_BUSY` if another client holds the lock or --wait has run out, and `_LOST` if the lock was lost.
 _BUSY = 75
 _LOST = 76
+# Seconds for which the lock outlives a killed supervisor, so that the wrapper can kill the command first.
+_GRACE = 1.0
 
 _HELP = f"""
 Acquires a lock, runs the command with the fencing token in COTERIE_LOCK_TOKEN, and releases the lock. The
@@ -26,12 +30,13 @@ Noticing that a member hangs takes about two seconds, so a shorter --wait gives 
 
 The command inherits all open file descriptors, as it does under flock or env.
 
-If the lock is lost, the command gets SIGTERM, and SIGKILL after --kill-after seconds. If `coterie lock`
-itself is killed, the command gets SIGKILL. SIGTERM, SIGINT, SIGHUP and SIGQUIT are forwarded.
+If the lock cannot be renewed, the command and all its descendants get SIGTERM, and SIGKILL after
+--kill-after seconds. Only then can the lock expire. If `coterie lock` itself is killed, they get SIGKILL
+before the lock is released.
 
-These signals go to the command's whole process group, which gets the terminal if it asks for a password or
-other input. If standard input is a terminal, the command stays in the terminal's group instead, and its
-children get only the terminal's signals.
+SIGTERM, SIGINT, SIGHUP and SIGQUIT are forwarded to the command's process group, which gets the terminal if
+it asks for a password or other input. If standard input is a terminal, the command stays in the terminal's
+group instead. Once a signal has ended the command, its remaining descendants are ended as above.
 """
 
 
@@ -53,13 +58,14 @@ def declare_lock(command: Parser) -> None:
         "--ttl",
         type=positive,
         default=10.0,
-        help="seconds until the lock expires if this machine is cut off (default %(default)s)",
+        help="seconds until the lock expires if this machine is cut off, not counting 1.5 times --kill-after "
+        "(default %(default)s)",
     )
     command.add_argument(
         "--kill-after",
         type=positive,
         default=5.0,
-        help="seconds between SIGTERM and SIGKILL when the lock is lost (default %(default)s)",
+        help="seconds between SIGTERM and SIGKILL (default %(default)s)",
     )
     command.add_client(has_json=False)
 
@@ -70,17 +76,20 @@ def run_lock(args: argparse.Namespace) -> int:
     words = args.words[1:] if args.words[0] == "--" else args.words
     if not words:
         raise ConfigError("the command is missing: coterie lock NAME -- COMMAND")
-    with client_of(args) as client:
-        lock = client.lock(os.fsencode(args.name), ttl=args.ttl)
+    return supervision.in_supervisor(partial(_run_locked, args, words))
+
+
+def _run_locked(args: argparse.Namespace, words: list[str], supervise: supervision.Supervise) -> int:
+    options = client_options(args)
+    if options["grace"] is not None:
+        options["grace"] = max(options["grace"], _GRACE)
+    with connect(args.url, **options) as client:
+        lock = client.lock(os.fsencode(args.name), ttl=supervision.lease_seconds(args.ttl, args.kill_after))
         if failure := _acquire(lock, args):
             return failure
-        status = supervision.supervise(
-            words,
-            {"COTERIE_LOCK_TOKEN": str(lock.token)},
-            lock.lost,
-            args.kill_after,
-            partial(complain, args),
-        )
+        hold = cast("supervision.Hold", hold_of(lock))
+        variables = {"COTERIE_LOCK_TOKEN": str(lock.token)}
+        status = supervise(words, variables, hold, args.kill_after, partial(complain, args))
         try:
             if status is not None:
                 lock.release()
@@ -89,7 +98,7 @@ def run_lock(args: argparse.Namespace) -> int:
         except CoterieError as error:  # the command ran under the lock, so its exit status is still returned
             complain(args, f"the lock is released when it expires: {error}")
     if status is None:
-        complain(args, f"{args.name!r} was lost while the command ran: others may have held it since")
+        complain(args, f"{args.name!r} was lost or could not be renewed while the command ran")
     return _LOST if status is None else status
 
 
