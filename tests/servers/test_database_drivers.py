@@ -238,21 +238,54 @@ def test_a_restored_cluster_follows_stored_decisions_and_presumes_no_other(sales
     assert sales.sold() == [1, 2, 4]
 
 
-@pytest.mark.parametrize("sales", ["psycopg plain"], indirect=True)
-def test_deleting_the_name_protects_the_parts_of_a_copied_directory(sales, tmp_path):
+@pytest.mark.parametrize("sales", ["psycopg plain", "mariadb plain"], indirect=True)
+@pytest.mark.parametrize("is_live", [False, True], ids=["of a closed store", "of a store in use"])
+def test_a_copied_directory_leaves_later_parts_alone(sales, tmp_path, is_live):
     def start(directory: str) -> coterie.Member:
         return coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path / directory, timeout=30)
 
     with start("original") as member:
         sell(member, 1, sales.connect())
-    shutil.copytree(tmp_path / "original", tmp_path / "copy")
-    with start("original") as member:
+    with contextlib.ExitStack() as stack:
+        if is_live:
+            old = (member := stack.enter_context(start("original"))).kv.count("coterie/transaction/")
+            sell(member, 0, sales.connect(), writes=False)
+            # Wait for the deletion in the background, because a member refuses a torn copy.
+            eventually(lambda: member.kv.count("coterie/transaction/") == old)
+        shutil.copytree(tmp_path / "original", tmp_path / "copy")
+        if not is_live:
+            member = stack.enter_context(start("original"))
         lose_the_connections(member, 2, sales.connect())
     with start("copy") as member:
-        del member.kv["coterie/transaction/cluster"]
         assert [part.outcome for part in coterie.recover(member, sales.connect())] == ["of another cluster"]
     with start("original") as member:
         assert recover(member, sales.connect()) == ["committed"]
+
+
+@pytest.mark.parametrize("sales", ["psycopg plain"], indirect=True)
+@pytest.mark.parametrize("is_compacted", [False, True])
+def test_a_part_without_an_intent_is_rolled_back_if_the_store_has_seen_its_process(
+    client, sales, is_compacted
+):
+    def prepare_as_release_0_9(coordinator: str) -> None:
+        with contextlib.closing(sales.plain()) as connection:
+            connection.tpc_begin(connection.xid(0x636F74, f"here.{coordinator}.0", "0"))
+            connection.tpc_prepare()
+
+    def outcomes() -> list[str]:
+        return [part.outcome for part in sorted(coterie.recover(client, sales.connect()))]
+
+    client.kv["coterie/transaction/cluster"] = "here"
+    with client.lock("coterie/coordinator/seen"):
+        prepare_as_release_0_9("seen")
+        if is_compacted:
+            client.compact(client.kv.put("other", ""))
+        assert outcomes() == ["in progress"]
+    prepare_as_release_0_9("unseen")
+    assert outcomes() == ["rolled back", "of another cluster"]
+    assert outcomes() == ["of another cluster"]
+    client.kv["coterie/transaction/here.unseen.0"] = "roll back"
+    assert outcomes() == ["rolled back"]
 
 
 @pytest.mark.parametrize("sales", ["psycopg plain"], indirect=True)
@@ -316,23 +349,140 @@ def test_recovery_goes_on_after_a_part_that_it_may_not_end(client, postgres, sto
     assert (stock.sold(), sales.sold()) == ([1], [1, 2])
 
 
-@pytest.mark.parametrize("sales", ["psycopg plain"], indirect=True)
-def test_lock_timeout_ends_a_deadlock_between_two_databases(client, stock, sales):
-    def sell_in_order(seconds: int, *connections: Any) -> None:
-        with coterie.transaction(client, *connections):
-            for connection in connections:
-                connection.execute(f"SET LOCAL lock_timeout = '{seconds}s'")
-            connections[0].execute("INSERT INTO sold VALUES (1)")
+@pytest.mark.parametrize(
+    "sales", [f"{driver} {layer}" for driver in DRIVERS for layer in ("plain", "session")], indirect=True
+)
+def test_the_timeout_ends_a_deadlock_between_two_databases(client, stock, sales):
+    def sell_in_order(timeout: float, *connections: Any) -> None:
+        with coterie.transaction(client, *connections, timeout=timeout):
+            run(connections[0], "INSERT INTO sold VALUES (1)")
             meeting.wait()
-            connections[1].execute("INSERT INTO sold VALUES (1)")
+            run(connections[1], "INSERT INTO sold VALUES (1)")
 
     meeting = threading.Barrier(2, timeout=30)
     with ThreadPoolExecutor() as threads:
-        winner = threads.submit(sell_in_order, 60, sales.connect(), stock.connect())
-        with pytest.raises(psycopg.errors.LockNotAvailable):
-            sell_in_order(1, stock.connect(), sales.connect())
+        winner = threads.submit(sell_in_order, 25, sales.connect(), stock.connect())
+        with pytest.raises(Exception, match=r"(?is)lock (wait )?timeout.*pass a greater timeout"):
+            sell_in_order(0.3, stock.connect(), sales.connect())
         winner.result()
     assert stock.sold() == sales.sold() == [1]
+
+
+@pytest.mark.parametrize("sales", [f"{driver} plain" for driver in DRIVERS], indirect=True)
+@pytest.mark.parametrize("fails", [False, True])
+def test_waits_are_limited_only_over_several_databases_and_without_a_limit_of_the_program(
+    client, stock, sales, fails
+):
+    def limit() -> str:
+        value = run(
+            other, "SELECT @@innodb_lock_wait_timeout" if is_mariadb else "SHOW lock_timeout"
+        ).fetchone()[0]
+        return str(value).removesuffix("s")
+
+    def limits(*connections: Any) -> tuple[str, str]:
+        with contextlib.suppress(ZeroDivisionError), coterie.transaction(client, *connections, timeout=7):
+            inside = limit()
+            _ = 1 / (not fails)
+        after = limit()
+        other.rollback()
+        return inside, after
+
+    one, other = stock.connect(), sales.connect()
+    is_mariadb = hasattr(other, "tpc_state")
+    default = "50" if is_mariadb else "0"
+    assert limits(other) == (default, default)
+    assert limits(one, other) == ("7", default)
+    for own in "7", "55":
+        run(other, f"SET innodb_lock_wait_timeout = {own}" if is_mariadb else f"SET lock_timeout = '{own}s'")
+        other.commit()
+        assert limits(one, other) == (own, own)
+
+
+@pytest.mark.parametrize("sales", ON_POSTGRES, indirect=True)
+def test_a_block_may_choose_its_isolation_level_and_use_savepoints(client, stock, sales):
+    with coterie.transaction(client, stock.connect(), other := sales.connect()):
+        run(other, "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
+        run(other, "SAVEPOINT a; INSERT INTO sold VALUES (1); ROLLBACK TO a; INSERT INTO sold VALUES (2)")
+    assert sales.sold() == [2]
+
+
+@pytest.mark.parametrize(
+    "sales", [f"{driver} {layer}" for driver in DRIVERS[:2] for layer in ("plain", "session")], indirect=True
+)
+@pytest.mark.parametrize("statement", ["ROLLBACK; BEGIN", "ROLLBACK AND CHAIN", "COMMIT AND CHAIN"])
+def test_a_part_that_was_replaced_by_a_new_transaction_is_reported(client, stock, sales, statement):
+    one, other = stock.connect(), sales.connect()
+    with pytest.raises(coterie.RequestError, match=r"COMMIT or ROLLBACK .* database 1") as caught:
+        sell(client, 1, one, other, then=lambda: run(other, statement))
+    assert not hasattr(caught.value, "__notes__")
+    with pytest.raises(ZeroDivisionError, match=r"COMMIT or ROLLBACK .* database 1"):
+        sell(client, 2, one, other, then=lambda: run(other, statement) and 1 / 0)
+    with pytest.raises(Exception, match="division by zero") as caught:
+        sell(client, 3, one, other, then=lambda: run(other, f"{statement}; SELECT 1 / 0"))
+    assert hasattr(caught.value, "__notes__") == ("COMMIT" in statement)
+    sell(client, 4, one, other)
+    assert (stock.sold(), sales.sold()) == ([4], [1, 2, 3, 4] if "COMMIT" in statement else [4])
+
+
+@pytest.mark.parametrize("sales", ["psycopg plain"], indirect=True)
+def test_a_pipeline_hides_neither_a_rollback_nor_a_commit(client, stock, sales):
+    one, other = stock.connect(), sales.connect()
+    one.prepare_threshold = 0
+    with other.pipeline():
+        sell(client, 1, one, other)
+        assert sales.sold() == [1]
+        with pytest.raises(coterie.RequestError, match="COMMIT or ROLLBACK"):
+            sell(client, 2, one, other, then=lambda: [run(other, each) for each in ("ROLLBACK", "BEGIN")])
+        with pytest.raises(psycopg.errors.UniqueViolation):
+            sell(client, 3, one, other, then=lambda: run(other, "INSERT INTO sold VALUES (1)"))
+        lose_the_connections(client, 4, sales.connect())
+        assert recover(client, other) == ["committed"]
+        assert (stock.sold(), sales.sold()) == ([1], [1, 4])
+
+
+@pytest.mark.parametrize("sales", [f"mariadb {layer}" for layer in LAYERS], indirect=True)
+@pytest.mark.parametrize("engine", ["MyISAM", "InnoDB"])
+@pytest.mark.parametrize("failure", ["block", "prepare", "rollback"])
+def test_a_rollback_that_leaves_rows_in_mariadb_is_reported(client, stock, sales, engine, failure):
+    def fail() -> None:
+        run(other, "INSERT INTO log VALUES (1)")
+        if failure == "rollback":
+            other.rollback()
+        _ = 1 / (failure == "prepare")
+
+    with contextlib.closing(sales.plain()) as admin:
+        run(admin, f"CREATE OR REPLACE TABLE log (n int) ENGINE={engine}")
+        one, other = stock.connect(), sales.connect()
+        one.tpc_prepare = lambda: 1 / 0
+        with pytest.raises((ZeroDivisionError, admin.Error, sqlalchemy.exc.DBAPIError)) as caught:
+            sell(client, 1, one, other, then=fail)
+        is_kept = bool(run(admin, "SELECT * FROM log").fetchall())
+    is_reported = "incomplete in database 1" in str(getattr(caught.value, "__notes__", ""))
+    assert is_kept == is_reported == (engine == "MyISAM")
+
+
+@pytest.mark.parametrize("sales", ["mariadb plain"], indirect=True)
+def test_a_mariadb_that_forgets_prepared_parts_is_refused(client, stock, sales, monkeypatch):
+    one, other = stock.connect(), sales.connect()
+    with monkeypatch.context() as patch:
+        patch.setattr(type(other), "server_version", 100501)
+        with pytest.raises(coterie.ConfigError, match=r"upgrade it to 10\.5\.2"):
+            sell(client, 1, one, other)
+    sell(client, 2, one, other)
+    assert stock.sold() == sales.sold() == [2]
+
+
+def test_errors_about_arguments_show_no_password(client):
+    address = "postgresql://app:hunter2@localhost/shop"
+    for arguments in (
+        (client, address),
+        (client, address, address),
+        (address, 1),
+        (client, {"password": "hunter2"}),
+    ):
+        with pytest.raises(coterie.ConfigError) as caught:
+            coterie.transaction(*arguments)
+        assert "hunter2" not in str(caught.value)
 
 
 @pytest.mark.parametrize("sales", ON_POSTGRES, indirect=True)
@@ -581,7 +731,7 @@ def test_the_victim_of_a_deadlock_in_mariadb_retries_on_its_connection(client, s
 
 @pytest.mark.parametrize("sales", ["mariadb plain"], indirect=True)
 @pytest.mark.parametrize("reconnects", ["by itself", "on request", "never"])
-def test_a_note_warns_of_statements_after_a_reconnection(client, stock, sales, reconnects):
+def test_mariadb_reconnects_in_a_block_only_on_request_and_a_note_says_so(client, stock, sales, reconnects):
     def lose_the_connection_and_go_on() -> None:
         sales.connect().kill(other.connection_id)
         with contextlib.suppress(other.Error):
@@ -595,13 +745,15 @@ def test_a_note_warns_of_statements_after_a_reconnection(client, stock, sales, r
 
     other = sales.connect()
     other.auto_reconnect = reconnects == "by itself"
+    sell(client, 1, other, writes=False)
+    assert other.auto_reconnect == (reconnects == "by itself")
     with pytest.raises(other.Error) as caught:
         sell(client, 1, stock.connect(), other, then=lose_the_connection_and_go_on)
     notes = " ".join(caught.value.__notes__)
     assert stock.sold() == []
-    assert sales.sold() == ([] if reconnects == "never" else [2])
-    assert ("Nothing is committed" in notes) == (reconnects == "never")
-    assert ("database 1, whose driver may have reconnected" in notes) == (reconnects != "never")
+    assert sales.sold() == ([2] if reconnects == "on request" else [])
+    assert ("Nothing is committed" in notes) == (reconnects != "on request")
+    assert ("database 1, whose driver may have reconnected" in notes) == (reconnects == "on request")
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])

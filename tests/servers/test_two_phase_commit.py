@@ -7,7 +7,7 @@ import contextlib
 import signal
 import threading
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any
 
 import pytest
@@ -133,7 +133,7 @@ def test_a_blocking_connection_is_refused_in_asyncio_and_vice_versa(
     asyncio.run(main())
 
 
-def test_a_transaction_is_one_write_of_the_cluster(
+def test_a_transaction_is_two_writes_of_the_cluster(
     client: coterie.client.Client, databases: tuple[Postgres, Postgres], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     goes_on = threading.Event()
@@ -147,8 +147,8 @@ def test_a_transaction_is_one_write_of_the_cluster(
             move(client, one, other)
         after = client.kv.range("coterie/transaction/")
     goes_on.set()
-    assert after.revision - before.revision <= 21  # perhaps with the deletion of the first decision
-    assert len(after) <= len(before) + 1
+    assert after.revision - before.revision <= 41  # perhaps with the deletion of the first decision
+    assert len(after) <= len(before) + 2
 
 
 def test_old_decisions_get_a_write_of_their_own_only_when_transactions_pause(
@@ -174,7 +174,7 @@ def test_old_decisions_get_a_write_of_their_own_only_when_transactions_pause(
             meeting.wait()
     after = client.kv.range("coterie/transaction/")
     meeting.abort()
-    assert after.revision == before.revision + 5
+    assert after.revision == before.revision + 10
     eventually(lambda: client.kv.count("coterie/transaction/") == len(before))
 
 
@@ -207,6 +207,28 @@ def test_tasks_change_both_databases_or_none(
 
     asyncio.run(main())
     assert [database.amount() for database in databases] == [69, 131]
+
+
+def test_tasks_that_deadlock_between_databases_end(
+    cluster: coterie.Cluster, databases: tuple[Postgres, Postgres]
+) -> None:
+    async def transfer(meeting: asyncio.Barrier, order: int, timeout: float) -> None:  # noqa: ASYNC109 - it is passed on
+        async with opened(cluster, databases) as (client, *connections):
+            payer, payee = connections[::order]
+            async with coterie.aio.transaction(client, payer, payee, timeout=timeout):
+                await payer.execute("UPDATE accounts SET amount = amount - 1")
+                await meeting.wait()
+                await payee.execute("UPDATE accounts SET amount = amount + 1")
+
+    async def main() -> None:
+        meeting = asyncio.Barrier(2)
+        winner = asyncio.create_task(transfer(meeting, 1, 60))
+        with pytest.raises(psycopg.errors.LockNotAvailable, match="pass a greater timeout"):
+            await transfer(meeting, -1, 0.3)
+        await winner
+
+    asyncio.run(main())
+    assert [database.amount() for database in databases] == [99, 101]
 
 
 def test_a_cancellation_at_any_step_leaves_nothing_to_recover(
@@ -304,12 +326,33 @@ def recover_all(client: coterie.client.Client, databases: tuple[Postgres, Postgr
             assert time.monotonic() < end
 
 
+def before_prepare(connection: Any, action: Callable[[], object]) -> None:
+    prepare = connection.tpc_prepare
+    connection.tpc_prepare = lambda: (action(), prepare())[1]
+
+
+def test_a_cluster_that_falls_silent_in_the_block_leaves_nothing_prepared(
+    databases: tuple[Postgres, Postgres],
+) -> None:
+    def work() -> None:
+        with coterie.transaction(client, one, other, timeout=0.5):
+            one.execute("UPDATE accounts SET amount = 0")
+            cluster.pause(0)
+
+    with coterie.Cluster(1, processes=True) as cluster, cluster.connect(timeout=20) as client:
+        one, other = (database.connect() for database in databases)
+        with one, other, pytest.raises(coterie.UnavailableError):
+            work()
+        cluster.resume(0)
+    assert [(database.amount(), database.prepared()) for database in databases] == [(100, 0)] * 2
+
+
 def test_the_timeout_bounds_the_wait_for_a_silent_cluster(databases: tuple[Postgres, Postgres]) -> None:
     def work() -> None:
         with coterie.transaction(client, one, other, timeout=0.5):
             for connection in one, other:
                 connection.execute("UPDATE accounts SET amount = 0")
-            cluster.pause(0)
+            before_prepare(one, lambda: cluster.pause(0))
 
     with coterie.Cluster(1, processes=True) as cluster, cluster.connect(timeout=20) as client:
         one, other = (database.connect() for database in databases)
@@ -332,8 +375,8 @@ def test_a_silent_cluster_does_not_swallow_a_cancellation(
         async with asyncio.timeout(None) as limit, coterie.aio.transaction(client, *connections):
             for connection in connections:
                 await connection.execute("UPDATE accounts SET amount = 0")
-            cluster.pause(0)
-            limit.reschedule(asyncio.get_running_loop().time() + delay)
+            loop = asyncio.get_running_loop()
+            before_prepare(connections[0], lambda: (cluster.pause(0), limit.reschedule(loop.time() + delay)))
 
     async def main() -> None:
         async with coterie.aio.connect(cluster.url, secret=cluster.secret, timeout=1) as client:

@@ -1,13 +1,15 @@
 """All-or-nothing changes in several databases: two-phase commit, with the decision in the cluster.
 
 ```text
-begin each part ── the program's statements ── prepare each part ── store the decision ── commit each part
-      roll back <── if the process dies before the decision          from here on: commit
+begin each part ── the program's statements ── store the intent ── prepare each part ── store the decision ── commit
+                          roll back <── if the process dies before the decision          from here on: commit
 ```
 
 A prepared part (one database's share of a transaction) survives the death of this process and of its database, and
 holds its locks until somebody ends it. `recover` asks the cluster for the decision, and rolls the part back if there is
-no decision. Before that, `recover` takes the lock that the dead process held. A decision is only stored together with a
+an intent but no decision. A store without the intent is an older copy, which would lack the decision as well.
+
+Before that, `recover` checks that the dead process's lock is free. A decision is only stored together with a
 check of that lock, so a process that was merely paused can no longer decide.
 
 This module has the code that both clients share. For concurrent calls, the asyncio client uses `Tasks`, and the
@@ -31,6 +33,8 @@ from coterie.exceptions import UnknownOutcomeError
 
 #: The prefix of the keys that store decisions.
 DECISION_PREFIX = "coterie/transaction/"
+#: The suffix of the key that shows that a transaction has begun to prepare. The rest is the key of its decision.
+INTENT_SUFFIX = "/intent"
 #: The key of the cluster's random name, which is part of each transaction's name. A restore leaves it out.
 CLUSTER_NAME_KEY = f"{DECISION_PREFIX}cluster"
 
@@ -63,8 +67,8 @@ class RecoveredPart(NamedTuple):
         - ``committed`` or ``rolled back``: `recover` finished the part according to the decision.
         - ``in progress``: the transaction's process is still running, or the cluster or MariaDB has not
           noticed its death yet. The part was left alone.
-        - ``of another cluster``: the decision is in another cluster, or was lost when this one was restored. The
-          part was left alone.
+        - ``of another cluster``: the decision is in another cluster, or may have been lost when this one was put back
+          from a backup or a copy. The part was left alone.
         - ``ended by hand``: someone else finished the part just as `recover` was about to, perhaps against the
           decision. Check the data.
 

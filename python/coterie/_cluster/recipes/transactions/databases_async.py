@@ -14,7 +14,7 @@ from functools import partial
 from typing import Self
 
 from coterie._base.exports import public
-from coterie._cluster.client.arguments import refused, seconds
+from coterie._cluster.client.arguments import seconds
 from coterie._cluster.client.contexts_async import BaseClient, Context, context_of
 from coterie._cluster.client.keyvalue_async import KeyValue
 from coterie._cluster.client.locks_async import RecipeLock
@@ -23,6 +23,7 @@ from coterie._cluster.client.transactions_async import Transaction
 from coterie._cluster.recipes.transactions.databases import (
     CLUSTER_NAME_KEY,
     DECISION_PREFIX,
+    INTENT_SUFFIX,
     LAST_STEP,
     Grace,
     PartOutcome,
@@ -30,20 +31,30 @@ from coterie._cluster.recipes.transactions.databases import (
     Tasks,
 )
 from coterie._cluster.recipes.transactions.drivers_async import Part, part_of
-from coterie._cluster.recipes.transactions.parts import Xid, check_can_prepare, ended_early, reconnected
-from coterie.exceptions import LockLostError, QuotaError, RequestError, UnavailableError, UnknownOutcomeError
+from coterie._cluster.recipes.transactions.parts import Xid, ended_early, is_lock_timeout, kept_changes, shown
+from coterie.exceptions import (
+    CompactedError,
+    ConfigError,
+    LockLostError,
+    QuotaError,
+    RequestError,
+    UnavailableError,
+    UnknownOutcomeError,
+)
 
 # The possible decisions. `_LEFT` also means commit, and tells `recover` not to wait for the coordinator.
 _COMMIT = b"commit"
 _ROLL_BACK = b"roll back"
 _LEFT = b"commit, left to others"
 
-# How many old decisions a write deletes. It must be less than `STEPS_MAX`.
-_DELETIONS = 100
+# How many old decisions a write deletes, each with its intent. It must be less than half of `STEPS_MAX`.
+_DELETIONS = 50
 # Seconds before a separate write deletes old decisions. Usually the write of the next decision does so first.
 _DELETION_INTERVAL = 0.05
 # Seconds between two attempts to learn whether a decision was stored.
 _RETRY_INTERVAL = 0.2
+# Seconds to wait for an event from the store's history.
+_HISTORY_TIMEOUT = 2.0
 # How often the sessions are flushed before their hooks count as an endless loop. SQLAlchemy has the same limit.
 _FLUSHES_MAX = 100
 
@@ -64,8 +75,8 @@ class _Coordinator:
         self._is_busy = False
 
     def next_name(self) -> str:
-        """Return a name for a new transaction."""
-        return f"{self._cluster}.{self.id}.{next(self._numbers)}"
+        """Return a name for a new transaction. The letter tells it from those of releases that store no intent."""
+        return f"{self._cluster}.{self.id}.t{next(self._numbers)}"
 
     def forget(self, kv: KeyValue, name: str) -> None:
         """Delete the decision about a transaction that has ended everywhere.
@@ -83,7 +94,8 @@ class _Coordinator:
         """Let a write also delete old decisions."""
         with contextlib.suppress(IndexError):
             for _ in range(_DELETIONS):
-                write.delete(DECISION_PREFIX + self._ended.popleft())
+                key = DECISION_PREFIX + self._ended.popleft()
+                write.delete(key).delete(key + INTENT_SUFFIX)
         return write
 
     async def _delete(self, kv: KeyValue) -> None:
@@ -154,7 +166,8 @@ def transaction(client: BaseClient, *connections: object, timeout: float = 30.0)
         PostgreSQL needs ``max_prepared_transactions`` greater than 0.
     timeout
         Seconds to store the decision, or to find out whether it was stored. Giving up takes another half
-        second.
+        second. With several databases, it also limits each wait for a lock in PostgreSQL and MariaDB, unless the
+        connection has its own limit. That ends a deadlock between databases.
 
     Raises
     ------
@@ -239,9 +252,11 @@ async def recover(client: BaseClient, *connections: object, timeout: float = 60.
 
 def _parts_of(client: BaseClient, connections: tuple[object, ...]) -> list[Part]:
     if not isinstance(getattr(client, "kv", None), KeyValue):
-        raise refused("client", client, "a client that coterie.aio.connect has returned")
+        raise ConfigError(
+            f"client must be a client that coterie.aio.connect has returned, not {shown(client)}"
+        )
     if not connections or len({*map(id, connections)}) < len(connections):
-        raise refused("connections", connections, "one connection for each database")
+        raise ConfigError("connections must be one connection for each database, and each only once")
     return [part_of(connection) for connection in connections]
 
 
@@ -296,22 +311,31 @@ class _Recovery:
     async def _outcome_due(self, name: str) -> PartOutcome:
         """Return how a transaction's parts must end, or why they must be left alone."""
         kv = self._context.kv
-        cluster, coordinator, _ = name.split(".")
         decision = await kv.get(DECISION_PREFIX + name)
         if decision not in (None, _COMMIT, _LEFT, _ROLL_BACK):
             raise RequestError(
                 f'{DECISION_PREFIX}{name} has the value {decision!r}: store "commit" or "roll back"'
             )
-        # A missing decision means a rollback only in the cluster that would have stored it.
-        if decision is None and cluster.encode() != await kv.get(CLUSTER_NAME_KEY):
+        if decision is None and not await self._would_know(name):
             return "of another cluster"
         # Unless the decision is `_LEFT` or `_ROLL_BACK`, the coordinator may still be working on its parts.
         if decision not in (_LEFT, _ROLL_BACK):
-            if not await _is_free(self._context, coordinator):
+            if not await _is_free(self._context, name.split(".")[1]):
                 return "in progress"
             # Read again: the coordinator may have decided after the first read, just before it died.
             decision = await kv.get(DECISION_PREFIX + name)
         return "committed" if decision in (_COMMIT, _LEFT) else "rolled back"
+
+    async def _would_know(self, name: str) -> bool:
+        """Return whether this store would have a prepared transaction's decision, if there were one."""
+        kv = self._context.kv
+        cluster, _, rest = name.partition(".")
+        if cluster.encode() != await kv.get(CLUSTER_NAME_KEY):
+            return False
+        coordinator, _, number = rest.partition(".")
+        if number.isdecimal():  # from a release that stores no intent
+            return await _has_seen(self._context, coordinator)
+        return await kv.get(DECISION_PREFIX + name + INTENT_SUFFIX) is not None
 
     async def _end(self, part: Part, name: str, xid: Xid, *, commit: bool) -> PartOutcome | None:
         """End a prepared part, and return the outcome; None if another recovery may have ended it."""
@@ -343,10 +367,35 @@ async def _is_free(context: Context, coordinator: str) -> bool:
     except QuotaError:
         if not context.capabilities.has_members:
             raise
-        # Count the keys in which the cluster's members store the lock's holder and waiters.
-        return not await context.kv.count(f"\0queue/lock/coterie/coordinator/{coordinator}\0")
+        return not await context.kv.count(_holders_of(coordinator))
     await lock.release()
     return True
+
+
+async def _has_seen(context: Context, coordinator: str) -> bool:
+    """Return whether a coordinator holds its lock, or the store's history shows that it did."""
+    # etcd stores a lock's holder under the lock's name.
+    prefix = (
+        _holders_of(coordinator)
+        if context.capabilities.has_members
+        else f"coterie/coordinator/{coordinator}/"
+    )
+    with contextlib.suppress(RequestError):  # the backend has no such history
+        if await context.kv.count(prefix):
+            return True
+        start = 1
+        while True:
+            with contextlib.closing(context.core.watch(prefix, True, start, False)) as watch:
+                try:
+                    return bool(await watch.next(_HISTORY_TIMEOUT))
+                except CompactedError as error:
+                    start = max(error.revision, start + 1)
+    return False
+
+
+def _holders_of(coordinator: str) -> str:
+    """Return the prefix of the keys in which Coterie's members store the holder of a coordinator's lock."""
+    return f"\0queue/lock/coterie/coordinator/{coordinator}\0"
 
 
 @public("coterie.aio")
@@ -378,6 +427,7 @@ class DatabaseTransaction:
         self.name = ""
         self._request_timeout = min(self._timeout, context_of(client).timeout)
         self._grace = Grace()
+        self._may_have_intent = False
 
     async def __aenter__(self) -> Self:
         if self.name:
@@ -388,6 +438,8 @@ class DatabaseTransaction:
             for number, part in enumerate(self._parts):
                 await part.open()
                 await part.begin(self.name, number)
+                # A single database sees its own deadlocks.
+                await part.guard(self.name, self._timeout if len(self._parts) > 1 else None)
         except BaseException as error:
             try:
                 await self._roll_back(error)
@@ -426,8 +478,6 @@ class DatabaseTransaction:
     async def _conclude(self, error: BaseException | None) -> None:
         """Commit all parts, or roll them back."""
         if error is not None:
-            if ended := ended_early(self._parts):
-                error.add_note(ended)
             await self._roll_back(error)
             return
         try:
@@ -474,7 +524,8 @@ class DatabaseTransaction:
 
     async def _prepare(self) -> None:
         await self._flush()
-        check_can_prepare(self._parts)
+        await self._check()
+        await self._store_intent()
         # Set `may_be_prepared` first, because `prepare` may succeed in a database even if the response is lost.
         for part in self._parts:
             part.may_be_prepared = True
@@ -485,6 +536,29 @@ class DatabaseTransaction:
             part.may_be_prepared = bool(getattr(part.driver, "closed", True))
         if failures:
             raise next(iter(failures.values()))
+
+    async def _check(self) -> None:
+        """Raise `RequestError` if a part has ended or failed. PostgreSQL would report no error when it is prepared."""
+        for part in self._parts:
+            await part.check()
+        if ended := ended_early(self._parts):
+            raise RequestError(ended)
+        for number, part in enumerate(self._parts):
+            if part.has_failed():
+                raise RequestError(
+                    f"everything was rolled back, because a statement has failed in database {number}, or its transaction was aborted, as by Django's set_rollback"
+                )
+
+    async def _store_intent(self) -> None:
+        """Record that parts may be prepared from now on, which lets `recover` roll them back."""
+        self._may_have_intent = True
+        try:
+            key = DECISION_PREFIX + self.name + INTENT_SUFFIX
+            await self._client.kv.put(key, b"", timeout=self._request_timeout)
+        except UnknownOutcomeError as error:
+            raise UnavailableError(
+                "everything was rolled back, because the cluster does not answer"
+            ) from error
 
     async def _decide(self) -> bool:
         """Store the decision to commit, unless this process has lost its lock; return whether it is stored."""
@@ -542,7 +616,7 @@ class DatabaseTransaction:
             )
             raise
         if not failures:
-            # Delete the decision only after all commits, because `recover` rolls back a part that has no decision.
+            # Delete the decision only after all commits, because `recover` needs it for a part that is left.
             self._coordinator.forget(self._client.kv, self.name)
             return
         await self._hand_over(_LEFT)
@@ -563,21 +637,30 @@ class DatabaseTransaction:
             await part.close()
         if is_left := any(part.may_be_prepared for part in failures):
             await self._hand_over(_ROLL_BACK)
+        elif self._may_have_intent:
+            self._coordinator.forget(self._client.kv, self.name)
         raised = self._grace.interruption or cause
-        if warning := reconnected(self._parts):
-            raised.add_note(warning)
-            if is_left:
-                raised.add_note(
-                    "A database may keep its prepared changes and their locks: call coterie.aio.recover."
-                )
-        elif is_left:
-            raised.add_note(
-                "Nothing is committed, but a database may keep its prepared changes and their locks: call coterie.aio.recover."
-            )
-        elif raised is self._grace.interruption and any(part.may_be_prepared for part in self._parts):
-            raised.add_note("Everything was rolled back.")
+        for note in self._notes_on_rollback(raised, is_left=is_left):
+            raised.add_note(note)
         if raised is not cause:
             raise raised
+
+    def _notes_on_rollback(self, raised: BaseException, *, is_left: bool) -> list[str]:
+        notes = kept_changes(self._parts)
+        if (ended := ended_early(self._parts)) and (ended,) != raised.args:
+            notes.append(ended)
+        if is_left:
+            start = "A" if notes else "Nothing is committed, but a"
+            notes.append(
+                f"{start} database may keep its prepared changes and their locks: call coterie.aio.recover."
+            )
+        elif not notes and raised is self._grace.interruption and self._may_have_intent:
+            notes.append("Everything was rolled back.")
+        if is_lock_timeout(self._parts, raised):
+            notes.append(
+                f"A statement waits at most timeout={self._timeout:g} seconds for a lock, which ends deadlocks between databases. Retry, or pass a greater timeout."
+            )
+        return notes
 
     async def _on_all(self, step: Callable[[Part], Awaitable[None]]) -> dict[Part, BaseException]:
         """Run a step on all parts concurrently, and return the exceptions of the parts that have failed."""

@@ -4,12 +4,14 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from coterie._cluster.client.threads import OPERATORS_WAIT
 from coterie._cluster.recipes.transactions import parts
 from coterie._cluster.recipes.transactions.parts import (
+    FAILED,
     FORMAT,
     IDLE,
     UNKNOWN_ID,
@@ -17,13 +19,18 @@ from coterie._cluster.recipes.transactions.parts import (
     name_in,
     packages_of,
     status_of,
-    watch_part,
     xa_id,
 )
 from coterie.exceptions import RequestError
 
 # MariaDB's error XA_RBROLLBACK.
 _ROLLED_BACK = 1402
+# MariaDB's warning ER_WARNING_NOT_COMPLETE_ROLLBACK.
+_INCOMPLETE_ROLLBACK = 1196
+# MariaDB's limits on the waits for the locks of rows and of tables, in whole seconds.
+_MARIADB_TIMEOUTS = ("innodb_lock_wait_timeout", "lock_wait_timeout")
+# PostgreSQL's greatest `lock_timeout`, in seconds.
+_LOCK_TIMEOUT_MAX = 2_147_483
 
 
 def part_of(connection: Any) -> Part:
@@ -42,6 +49,11 @@ class Part(parts.BasePart):
     """The steps of a transaction or a recovery on one connection that has the two-phase methods of PEP 249."""
 
     _is_blocking = OPERATORS_WAIT
+    # The transaction's name, while PostgreSQL has its markers.
+    _marker = ""
+    # What `_restore_mariadb` has to undo: the limit that was set, and the driver's option.
+    _limit = 0
+    _reconnects = False
 
     def open(self) -> None:
         """Find the driver's connection, if a library wraps it."""
@@ -61,17 +73,96 @@ class Part(parts.BasePart):
 
     def begin(self, name: str, number: int) -> None:
         """Begin the part. The number keeps the ids apart if two databases are on one server."""
+        self._check_server()
         self.state = "open"  # set first, because an interrupted call may still have begun the part
         self._xa_id = xa_id(name.encode(), str(number).encode())
         try:
-            self._may_be_new_connection = self._watch_connection()
             self.driver.tpc_begin(self.driver.xid(FORMAT, name, str(number)))
         except Exception:
             self.state = "new"  # the connection may be in the program's own transaction, which must be kept
             raise
-        self.has_ended = watch_part(self.driver)
+        self._may_be_new_connection = self._watch_connection()
+        self._sync_pipeline()
+
+    def guard(self, name: str, lock_timeout: float | None) -> None:
+        """Make an early end of the part noticeable, and limit its waits for locks unless the program has done so."""
+        limit = min(lock_timeout or 0, _LOCK_TIMEOUT_MAX)
+        if self._is_postgres:
+            # The local value lasts as long as this transaction, and the other one appears if it is committed.
+            # A query would take a snapshot, after which the program could not choose an isolation level.
+            markers = f"SET coterie.part = '{name}'", "SET LOCAL coterie.part = 'open'"
+            own_limit = self._query(*markers, "SHOW lock_timeout")
+            self._marker = name
+            if limit and own_limit == "0":
+                self.has_lock_timeout = True
+                self._query(f"SET LOCAL lock_timeout = {math.ceil(limit * 1000)}")
+        elif self._is_mariadb:
+            # After a reconnection, statements would run outside the transaction.
+            self._reconnects, self.driver.auto_reconnect = self.driver.auto_reconnect, False
+            if limit:
+                self.has_lock_timeout = True
+                self._limit = math.ceil(limit)
+                self._set_mariadb_timeouts(
+                    "@coterie_{0} = @@{0}, {0} = IF(@@{0} = @@global.{0}, LEAST(@@{0}, {1}), @@{0})"
+                )
+
+    def check(self) -> None:
+        """Find out whether a statement has ended the part. MariaDB refuses such statements."""
+        if self.state != "open" or not self._marker or self.has_ended or self.driver.closed:
+            return
+        self._sync_pipeline()
+        if (status := status_of(self.driver)) != FAILED:
+            self.has_ended = status == IDLE or self._query("SHOW coterie.part") != "open"
+
+    def _check_after_failure(self) -> None:
+        """Like `check`, but for a part that is about to be rolled back."""
+        with contextlib.suppress(Exception):  # a broken connection, which also fails the rollback
+            self.check()
+            if self.state == "open" and self._marker and status_of(self.driver) == FAILED:
+                # A failed transaction answers no queries.
+                marker = self._query("ROLLBACK", "BEGIN", "SELECT current_setting('coterie.part', true)")
+                self.has_ended = marker == self._marker
+
+    def _query(self, *statements: str) -> str:
+        """Run statements in PostgreSQL, in one round trip. Return the first value that the last one has returned."""
+        with self.driver.cursor() as cursor:
+            if not hasattr(self.driver, "pgconn"):  # psycopg2
+                cursor.execute("; ".join(statements))
+                row = cursor.fetchone() if cursor.description else [""]
+                return str(next(iter(row.values() if isinstance(row, Mapping) else row)))
+            for each in statements if self._is_in_pipeline() else ["; ".join(statements)]:
+                cursor.execute(each, prepare=False)
+            self._sync_pipeline()
+            while cursor.nextset():
+                pass
+            # Use the raw result, which does not depend on the program's row factory.
+            value = cursor.pgresult.get_value(0, 0) if cursor.pgresult.ntuples else None
+            return bytes(value or b"").decode()
+
+    def _is_in_pipeline(self) -> bool:
+        return bool(getattr(getattr(self.driver, "pgconn", None), "pipeline_status", False))
+
+    def _sync_pipeline(self) -> None:
+        """Wait for the statements that psycopg's pipeline mode has only queued, and raise their errors."""
+        if self._is_in_pipeline():
+            with self.driver.pipeline():
+                pass
+
+    def _set_mariadb_timeouts(self, template: str) -> None:
+        changes = [template.format(name, self._limit) for name in _MARIADB_TIMEOUTS]
+        with self.driver.cursor() as cursor:
+            cursor.execute(f"SET {', '.join(changes)}")
+
+    def _restore_mariadb(self) -> None:
+        """Undo `guard` after the end of the part. MariaDB has no settings that are local to a transaction."""
+        with contextlib.suppress(Exception):  # a broken connection has lost its settings
+            if self._reconnects:
+                self.driver.auto_reconnect = True
+            if self._limit:
+                self._set_mariadb_timeouts("{0} = IF(@@{0} = {1}, @coterie_{0}, @@{0})")
 
     def prepare(self) -> None:
+        self._marker = ""  # preparing ends the connection's transaction, so `check` no longer applies
         # Drivers such as oracledb return False for XA's "read-only" vote. The database has then already ended
         # its part of the transaction, so a commit would fail.
         if self.driver.tpc_prepare() is False:
@@ -80,17 +171,22 @@ class Part(parts.BasePart):
     def commit(self) -> None:
         if self.state == "open":
             self.driver.tpc_commit()
+            self._sync_pipeline()
             self.state = "committed"
+            self._restore_mariadb()
 
     def roll_back(self) -> None:
         if self.state != "open":
             return
         try:
+            self._check_after_failure()
             (self._roll_back_mariadb if self._is_mariadb else self.driver.tpc_rollback)()
+            self._sync_pipeline()
         except BaseException:
             self.may_have_reconnected = self._may_be_new_connection()
             raise
         self.state = "rolled back"
+        self._restore_mariadb()
 
     def _roll_back_mariadb(self) -> None:
         try:
@@ -102,6 +198,9 @@ class Part(parts.BasePart):
         # Reset the state. Otherwise version 1.1 of the MariaDB driver would consider the transaction
         # still open, and refuse every later `commit`.
         self.driver.tpc_state = 0
+        with self.driver.cursor() as cursor:
+            cursor.execute("SHOW WARNINGS")
+            self.has_kept_changes = any(row[1] == _INCOMPLETE_ROLLBACK for row in cursor.fetchall())
 
     def confirm(self, name: str) -> None:
         """Raise an exception if an untested driver has left a part of a transaction prepared."""
@@ -131,6 +230,7 @@ class Part(parts.BasePart):
         query = f"SELECT FROM pg_prepared_xacts WHERE gid = '{xid}' AND database = current_database()"
         with self.driver.cursor() as cursor:
             cursor.execute(query)
+            self._sync_pipeline()
             # Use `rowcount`, because the type of a fetched row would depend on the program's row factory.
             count: int = cursor.rowcount
         if status == IDLE:
@@ -141,6 +241,7 @@ class Part(parts.BasePart):
         """End a part that `prepared` has returned; return False if another connection still owns it."""
         if not self._is_mariadb:
             (self.driver.tpc_commit if commit else self.driver.tpc_rollback)(xid)
+            self._sync_pipeline()
             return True
         # Use SQL, because the driver can only end parts that it started itself. The server accepts this
         # statement only in autocommit mode.

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, ClassVar, Literal
 
+from coterie._base.address import without_password
 from coterie.exceptions import ConfigError, RequestError
 
 #: The XA format id that distinguishes Coterie's transactions from those of other programs.
@@ -15,14 +16,15 @@ FORMAT = 0x636F74
 _METHODS = ("xid", "tpc_begin", "tpc_prepare", "tpc_commit", "tpc_rollback", "tpc_recover")
 # The drivers whose `tpc_commit` is tested against real servers, and so is trusted.
 _TESTED = frozenset({"psycopg", "psycopg2", "mariadb"})
-# The transaction states of a libpq connection. `_FAILED` means that a statement in the transaction has failed.
+# The transaction states of a libpq connection. `FAILED` means that a statement in the transaction has failed.
 IDLE = 0
-_IN_TRANSACTION = 2
-_FAILED = 3
+FAILED = 3
 #: MariaDB's error XAER_NOTA.
 UNKNOWN_ID = 1397
 # PostgreSQL's error for an unknown id.
 _UNDEFINED_OBJECT = "42704"
+# The errors of PostgreSQL and MariaDB for a statement that did not get a lock in time.
+_LOCK_TIMEOUTS = ("55P03", 1205)
 
 #: The id of a part as its driver lists it: a triple as in PEP 249, or a row of MariaDB's XA RECOVER.
 Xid = Sequence[Any]
@@ -32,9 +34,12 @@ class BasePart:
     """The base class of `Part` in both clients."""
 
     state: Literal["new", "open", "committed", "rolled back", "closed"] = "new"
-    #: Returns whether an SQL statement has ended this part's transaction.
-    has_ended: Callable[[], bool] = bool
-
+    #: Whether an SQL statement is known to have ended this part's transaction.
+    has_ended = False
+    #: Whether the transaction's timeout limits the waits for locks, rather than a setting of the program.
+    has_lock_timeout = False
+    #: Whether the database has reported that its rollback left some changes in place.
+    has_kept_changes = False
     #: Whether the database may hold this part as prepared.
     may_be_prepared = False
     #: Whether statements of the block may have run on a new connection, and so outside the transaction.
@@ -49,7 +54,7 @@ class BasePart:
 
     def _use(self, driver: Any) -> None:
         if not all(callable(getattr(driver, method, None)) for method in _METHODS):
-            raise ConfigError(f"{driver!r} has no two-phase methods (PEP 249: tpc_begin and others)")
+            raise ConfigError(f"{shown(driver)} has no two-phase methods (PEP 249: tpc_begin and others)")
         if "pg8000" in (packages := packages_of(driver)):
             raise ConfigError(
                 "pg8000 cannot be used: it reports success without committing a prepared transaction; use psycopg or psycopg2"
@@ -58,28 +63,32 @@ class BasePart:
         self.driver = driver
         self.is_tested = not _TESTED.isdisjoint(packages)
         self._is_mariadb = hasattr(driver, "tpc_state")
+        self._is_postgres = status_of(driver) is not None
 
     def _check_kind(self, connection: object, *, is_asynchronous: bool) -> None:
         if is_asynchronous is self._is_blocking:
             raise ConfigError(
-                f"{connection!r} is the wrong kind of connection: asynchronous connections need coterie.aio.transaction and coterie.aio.recover, and blocking connections need coterie.transaction and coterie.recover"
+                f"{shown(connection)} is the wrong kind of connection: asynchronous connections need coterie.aio.transaction and coterie.aio.recover, and blocking connections need coterie.transaction and coterie.recover"
+            )
+
+    def _check_server(self) -> None:
+        if self._is_mariadb and "MariaDB" in self.driver.server_info and self.driver.server_version < 100502:
+            raise ConfigError(
+                "this MariaDB server rolls back prepared changes when their connection ends, so a crash could leave a transaction half committed: upgrade it to 10.5.2 or later"
             )
 
     def has_failed(self) -> bool:
         """Return whether the part is known to be unable to commit."""
-        return self.state != "open" or status_of(self.driver) == _FAILED
+        return self.state != "open" or status_of(self.driver) == FAILED
 
     def may_mean_missing(self, error: Exception) -> bool:
         """Return whether an error may be the database's answer that a prepared part does not exist."""
-        codes = {getattr(error, name, None) for name in ("sqlstate", "pgcode", "errno")}
-        return not self.is_tested or not codes.isdisjoint({_UNDEFINED_OBJECT, UNKNOWN_ID})
+        return not self.is_tested or not _codes_of(error).isdisjoint({_UNDEFINED_OBJECT, UNKNOWN_ID})
 
     def _watch_connection(self) -> Callable[[], bool]:
         """Return a function that tells whether the driver may have replaced its present connection."""
         if not self._is_mariadb:
             return lambda: not self.is_tested  # psycopg and psycopg2 never reconnect
-        if self.driver.auto_reconnect:
-            return lambda: True
         first = self.driver.connection_id
 
         def has_changed() -> bool:
@@ -101,7 +110,7 @@ class SqlalchemyHooks(BasePart):
 
     def __init__(self, wrapper: Any) -> None:
         if not hasattr(wrapper, "in_transaction"):
-            raise ConfigError(f"{wrapper!r} is neither a connection nor a session of SQLAlchemy")
+            raise ConfigError(f"{shown(wrapper)} is neither a connection nor a session of SQLAlchemy")
         self._check_kind(wrapper, is_asynchronous=hasattr(wrapper, "run_sync"))
         self._wrapper = wrapper
         self._is_session = hasattr(wrapper, "flush")
@@ -111,9 +120,8 @@ class SqlalchemyHooks(BasePart):
         self._was_begun = wrapper.in_transaction()
 
     def _can_flush(self) -> bool:
-        return (
-            self._is_session and self._plain.in_transaction() and not (self.has_failed() or self.has_ended())
-        )
+        is_open = self._is_session and self._plain.in_transaction() and not self.has_failed()
+        return is_open and status_of(self.driver) != IDLE
 
     def _begin_commit(self, session: Any) -> None:
         """Run the first steps of `commit`: its hooks and a flush. The public `prepare` would choose its own ids."""
@@ -152,7 +160,6 @@ class SqlalchemyHooks(BasePart):
             getattr(adapter, "run_async", lambda call: call(None))(lambda _: end())
         # Do not touch the driver's connection again, because a SQLAlchemy session returns it to the connection pool.
         self.state = "rolled back"
-        self.has_ended = bool
 
     def _refuse_commit(self, connection: object) -> None:
         self._give_up(connection)
@@ -178,7 +185,7 @@ class DjangoBlock(BasePart):
         # `atomic` finds its connection by the alias. `django.db.connection` is a proxy, and equals its target.
         if not hasattr(wrapper, "alias") or wrapper != connections[wrapper.alias]:
             raise ConfigError(
-                f"{wrapper!r} is not a connection of this thread: pass django.db.connections[alias]"
+                f"{shown(wrapper)} is not a connection of this thread: pass django.db.connections[alias]"
             )
         if wrapper.vendor in {"mysql", "sqlite"}:
             raise ConfigError(
@@ -223,29 +230,38 @@ class DjangoBlock(BasePart):
             self._wrapper.on_commit(callback, robust=is_robust)  # outside a block, this calls it at once
 
 
-def reconnected(parts: Sequence[BasePart]) -> str:
-    """Return a message that names the parts whose drivers may have reconnected; "" if there are none."""
-    if not (numbers := [str(number) for number, part in enumerate(parts) if part.may_have_reconnected]):
-        return ""
-    return f"The rollback has failed in database {' and '.join(numbers)}, whose driver may have reconnected. Statements after a reconnection run outside the transaction, and may be committed: check that database before you retry."
+def kept_changes(parts: Sequence[BasePart]) -> list[str]:
+    """Return a message for each reason why changes may remain after the rollback."""
+    messages = []
+    if numbers := _numbers(parts, lambda part: part.may_have_reconnected):
+        messages.append(
+            f"The rollback has failed in database {numbers}, whose driver may have reconnected. Statements after a reconnection run outside the transaction, and may be committed: check that database before you retry."
+        )
+    if numbers := _numbers(parts, lambda part: part.has_kept_changes):
+        messages.append(
+            f"The rollback is incomplete in database {numbers}: changes to tables without transactions, such as MyISAM and Aria, stay. Check them before you retry, and convert the tables to InnoDB."
+        )
+    return messages
+
+
+def is_lock_timeout(parts: Sequence[BasePart], error: BaseException) -> bool:
+    """Return whether the transaction's timeout may have caused an error of a driver, of SQLAlchemy or of Django."""
+    codes = _codes_of(error) | _codes_of(error.__cause__)
+    return any(part.has_lock_timeout for part in parts) and not codes.isdisjoint(_LOCK_TIMEOUTS)
 
 
 def ended_early(parts: Sequence[BasePart]) -> str:
     """Return a message that names the parts that a statement in the block has ended; "" if there are none."""
-    if not (ended := [str(number) for number, part in enumerate(parts) if part.has_ended()]):
+    if not (numbers := _numbers(parts, lambda part: part.has_ended)):
         return ""
-    return f"a COMMIT or ROLLBACK in the block has ended the transaction of database {' and '.join(ended)}: what is committed there stays, and everything else is rolled back; remove the statement, or use a savepoint"
+    return f"a COMMIT or ROLLBACK in the block has ended the transaction of database {numbers}, or RESET ALL has hidden it: what is committed there stays, and everything else is rolled back; remove the statement, or use a savepoint"
 
 
-def check_can_prepare(parts: Sequence[BasePart]) -> None:
-    """Raise `RequestError` if a part has ended or failed. PostgreSQL would report no error when it is prepared."""
-    if ended := ended_early(parts):
-        raise RequestError(ended)
-    for number, part in enumerate(parts):
-        if part.has_failed():
-            raise RequestError(
-                f"everything was rolled back, because a statement has failed in database {number}, or its transaction was aborted, as by Django's set_rollback"
-            )
+def shown(connection: object) -> str:
+    """Describe what was passed as a connection. Its `repr` is not used, because that may contain a password."""
+    if isinstance(connection, str):
+        return repr(without_password(connection))
+    return f"this {connection.__class__.__module__}.{connection.__class__.__qualname__}"
 
 
 def packages_of(connection: object) -> set[str]:
@@ -268,24 +284,17 @@ def xa_id(name: bytes | bytearray, number: bytes | bytearray) -> str:
     return f"X'{name.hex()}', X'{number.hex()}', {FORMAT}"
 
 
-def watch_part(connection: object) -> Callable[[], bool]:
-    """Return a function that tells whether a statement has ended the connection's newly begun transaction part.
-
-    To avoid a round trip, the check relies on the driver's state, which only PostgreSQL drivers expose.
-    """
-    if status_of(connection) != _IN_TRANSACTION:
-        return lambda: False
-    # If an SQL statement ends the transaction, psycopg silently begins a new one, and caches its BEGIN
-    # statement. Clear that cache now, so that a refilled cache reveals the new transaction.
-    attributes = getattr(connection, "__dict__", {})
-    if type(attributes.get("_begin_statement")) is not bytes:
-        return lambda: status_of(connection) == IDLE
-    attributes["_begin_statement"] = b""
-    return lambda: status_of(connection) == IDLE or bool(attributes["_begin_statement"])
-
-
 def status_of(connection: object) -> int | None:
     """Return the state of a connection's transaction, as libpq numbers it; None for other drivers."""
     # Prefer `pgconn`. psycopg's `info` gives the same status, but creates two objects to do so.
     source = getattr(connection, "pgconn", None) or getattr(connection, "info", None)
     return getattr(source, "transaction_status", None)
+
+
+def _numbers(parts: Sequence[BasePart], is_named: Callable[[BasePart], bool]) -> str:
+    return " and ".join(str(number) for number, part in enumerate(parts) if is_named(part))
+
+
+def _codes_of(error: BaseException | None) -> set[str | int]:
+    codes = (getattr(error, name, None) for name in ("sqlstate", "pgcode", "errno"))
+    return {code for code in codes if isinstance(code, str | int)}
