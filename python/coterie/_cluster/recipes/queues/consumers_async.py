@@ -33,6 +33,7 @@ from coterie._cluster.recipes.queues.choosers_async import Chooser
 from coterie._cluster.recipes.queues.items import ItemsInProgress, Requests
 from coterie._cluster.recipes.queues.leases_async import ConsumerLease
 from coterie._cluster.recipes.queues.producers_async import check_usable
+from coterie._cluster.recipes.queues.reservations_async import Reservations
 from coterie._cluster.recipes.queues.watches_async import QueueWatch, announce
 from coterie.exceptions import (
     CoterieError,
@@ -98,6 +99,7 @@ class QueueConsumer(Uncopied):
         self.requests = Requests()
         self.in_progress = ItemsInProgress(tries)
         self.lease = ConsumerLease(self.context, self.keys, tries, self._ttl)
+        self.reservations = Reservations(self.context, self.chooser.members, self._ttl)
 
     def _start_over(self) -> None:
         """Become a new consumer in a forked child or for the next event loop, unless the queue was closed."""
@@ -186,6 +188,8 @@ class QueueConsumer(Uncopied):
             self.watch.check()
             if offer.kind == "taken" and offer.item is not None:
                 self.in_progress.add(offer.item, owner())
+                if not consumer and self.chooser.current is self.chooser.members:
+                    self.reservations.add(offer.item, self.join)
         except (OverloadedError, UnavailableError):
             raise  # the request had no effect
         except BaseException:
@@ -229,7 +233,9 @@ class QueueConsumer(Uncopied):
             held = []  # the members lack queue support, so the lost request took no item
         # Wait for the other open requests. They may have taken items in `held` that are not yet recorded.
         await self._settle()
-        for key, revision in {(entry.key, entry.mod_revision) for entry in held} - {*self.in_progress.items}:
+        reserved = {key for key, _ in [*self.reservations.items]}  # their revisions have changed
+        found = {(entry.key, entry.mod_revision) for entry in held if entry.key not in reserved}
+        for key, revision in found - {*self.in_progress.items}:
             if (entry := await self.context.kv.entry(key)) is not None and entry.mod_revision == revision:
                 await self.chooser.current.give_back(StoredItem.of(entry).untried(), has_failed=False)
         self.requests.lost -= lost
@@ -245,9 +251,13 @@ class QueueConsumer(Uncopied):
     async def finish(self, item: StoredItem, returned: Return | None) -> None:
         """Remove an item that this consumer has taken, or give it back."""
         self.watch.keep(self)
+        stored = item
+        if self.reservations.items:
+            stored = item._replace(revision=await self.reservations.stop(item))
+            returned = returned and returned._replace(item=returned.item._replace(revision=stored.revision))
         if returned is None:
             succeeded, _, revision = await self.context.core.transaction(
-                [unchanged(item)], self.keys.removal(item), [], self.context.timeout
+                [unchanged(stored)], self.keys.removal(item), [], self.context.timeout
             )
         else:
             revision = (
@@ -266,6 +276,8 @@ class QueueConsumer(Uncopied):
     async def forget(self, items: Sequence[StoredItem], revision: int, *, frees_items: bool) -> None:
         """Note that items are no longer in progress, as of a revision; 0 if they were lost."""
         last_tries = [self.in_progress.remove(item) for item in items]
+        for item in items if self.reservations.items else ():
+            self.reservations.items.pop((item.key, item.revision), None)
         # Other items may have been held back for an item on its last try (see `_ask`). They are free now.
         if frees_items or any(last_tries):
             announce(self.siblings, revision)
@@ -306,7 +318,8 @@ class QueueConsumer(Uncopied):
             await self._return_lost_items()
         for item in [*self.in_progress.items.values()]:
             self.in_progress.are_withdrawn = True
-            await self.chooser.current.give_back(item.untried(), has_failed=False)
+            revision = await self.reservations.stop(item)
+            await self.chooser.current.give_back(item.untried()._replace(revision=revision), has_failed=False)
         await self.lease.release()
 
     def __del__(self) -> None:

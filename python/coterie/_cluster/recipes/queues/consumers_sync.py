@@ -34,6 +34,7 @@ from coterie._cluster.recipes.queues.choosers_sync import Chooser
 from coterie._cluster.recipes.queues.items import ItemsInProgress, Requests
 from coterie._cluster.recipes.queues.leases_sync import ConsumerLease
 from coterie._cluster.recipes.queues.producers_sync import check_usable
+from coterie._cluster.recipes.queues.reservations_sync import Reservations
 from coterie._cluster.recipes.queues.watches_sync import QueueWatch, announce
 from coterie.exceptions import (
     CoterieError,
@@ -99,6 +100,7 @@ class QueueConsumer(Uncopied):
         self.requests = Requests()
         self.in_progress = ItemsInProgress(tries)
         self.lease = ConsumerLease(self.context, self.keys, tries, self._ttl)
+        self.reservations = Reservations(self.context, self.chooser.members, self._ttl)
 
     def _start_over(self) -> None:
         """Become a new consumer in a forked child or for the next event loop, unless the queue was closed."""
@@ -187,6 +189,8 @@ class QueueConsumer(Uncopied):
             self.watch.check()
             if offer.kind == "taken" and offer.item is not None:
                 self.in_progress.add(offer.item, owner())
+                if not consumer and self.chooser.current is self.chooser.members:
+                    self.reservations.add(offer.item, self.join)
         except (OverloadedError, UnavailableError):
             raise  # the request had no effect
         except BaseException:
@@ -230,7 +234,9 @@ class QueueConsumer(Uncopied):
             held = []  # the members lack queue support, so the lost request took no item
         # Wait for the other open requests. They may have taken items in `held` that are not yet recorded.
         self._settle()
-        for key, revision in {(entry.key, entry.mod_revision) for entry in held} - {*self.in_progress.items}:
+        reserved = {key for key, _ in [*self.reservations.items]}  # their revisions have changed
+        found = {(entry.key, entry.mod_revision) for entry in held if entry.key not in reserved}
+        for key, revision in found - {*self.in_progress.items}:
             if (entry := self.context.kv.entry(key)) is not None and entry.mod_revision == revision:
                 self.chooser.current.give_back(StoredItem.of(entry).untried(), has_failed=False)
         self.requests.lost -= lost
@@ -246,9 +252,13 @@ class QueueConsumer(Uncopied):
     def finish(self, item: StoredItem, returned: Return | None) -> None:
         """Remove an item that this consumer has taken, or give it back."""
         self.watch.keep(self)
+        stored = item
+        if self.reservations.items:
+            stored = item._replace(revision=self.reservations.stop(item))
+            returned = returned and returned._replace(item=returned.item._replace(revision=stored.revision))
         if returned is None:
             succeeded, _, revision = self.context.core.transaction(
-                [unchanged(item)], self.keys.removal(item), [], self.context.timeout
+                [unchanged(stored)], self.keys.removal(item), [], self.context.timeout
             )
         else:
             revision = self.chooser.current.give_back(returned.item, has_failed=returned.has_failed) or 0
@@ -265,6 +275,8 @@ class QueueConsumer(Uncopied):
     def forget(self, items: Sequence[StoredItem], revision: int, *, frees_items: bool) -> None:
         """Note that items are no longer in progress, as of a revision; 0 if they were lost."""
         last_tries = [self.in_progress.remove(item) for item in items]
+        for item in items if self.reservations.items else ():
+            self.reservations.items.pop((item.key, item.revision), None)
         # Other items may have been held back for an item on its last try (see `_ask`). They are free now.
         if frees_items or any(last_tries):
             announce(self.siblings, revision)
@@ -305,7 +317,8 @@ class QueueConsumer(Uncopied):
             self._return_lost_items()
         for item in [*self.in_progress.items.values()]:
             self.in_progress.are_withdrawn = True
-            self.chooser.current.give_back(item.untried(), has_failed=False)
+            revision = self.reservations.stop(item)
+            self.chooser.current.give_back(item.untried()._replace(revision=revision), has_failed=False)
         self.lease.release()
 
     def __del__(self) -> None:

@@ -156,9 +156,9 @@ class WorkQueue(Uncopied, Closing):
     The members choose each item, so a consumer's memory does not depend on the length of the queue. On etcd,
     each consumer keeps a copy of the queue, which suits a few hundred thousand small items.
 
-    A full store refuses `put`, but consumers keep working, and so free up space. A consumer that starts then has each
-    item for only `ttl`, so a longer job may run twice. In a full store, consumers that keep a copy count tries
-    separately, and failed items stay in the queue.
+    A full store refuses `put`, but consumers keep working, and so free up space. A consumer that starts then gets no
+    lease, and renews its items from a thread or from its event loop. A full etcd allows no renewal, so there a job that
+    takes longer than `ttl` may run twice, consumers count tries separately, and failed items stay in the queue.
 
     A queue that nothing refers to closes a few seconds after its last use. If it is empty, it leaves no keys.
 
