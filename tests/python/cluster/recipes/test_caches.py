@@ -294,21 +294,27 @@ def test_a_result_is_computed_again_when_it_is_old_and_an_old_one_serves_meanwhi
 def test_when_the_computing_process_is_killed_another_one_computes(
     cluster: coterie.Cluster, name: str
 ) -> None:
+    def work() -> str:
+        return "done here"
+
+    # The same function, with another body.
     code = f"""
-        @client.cached({name!r}, ttl=60)
         def work():
             print("ready")
             time.sleep(60)
-        work()
+        work.__module__, work.__qualname__ = {work.__module__!r}, {work.__qualname__!r}
+        client.cached({name!r}, ttl=60)(work)()
     """
-    with cluster.connect() as client, client_program(cluster, code) as process:
-        work = client.cached(name, ttl=60)(lambda: "done here")
-        with ThreadPoolExecutor(1) as threads:
-            result = threads.submit(work)
-            time.sleep(0.2)
-            assert not result.done()
-            process.kill()
-            assert result.result(20) == "done here"
+    with (
+        cluster.connect() as client,
+        ThreadPoolExecutor(1) as threads,
+        client_program(cluster, code) as process,
+    ):
+        result = threads.submit(client.cached(name, ttl=60)(work))
+        time.sleep(0.2)
+        assert not result.done()
+        process.kill()
+        assert result.result(20) == "done here"
 
 
 @pytest.mark.slow
@@ -319,46 +325,3 @@ def test_old_results_that_nobody_asks_for_are_deleted(connect: Connect) -> None:
         assert double(number) == 2 * number
         time.sleep(0.001)
     assert client.kv.count("coterie/cached/double/") < 200
-
-
-def price(article: str) -> int:
-    return len(article)
-
-
-def stock(article: str) -> int:
-    return 100 * len(article)
-
-
-@pytest.mark.parametrize("wrap", [lambda function: function, functools.partial], ids=["plain", "partial"])
-def test_two_functions_under_one_name_warn(client: Client, wrap) -> None:
-    first = client.cached("shop", ttl=60)(wrap(price))
-    with pytest.warns(RuntimeWarning, match="stock is cached under the name 'shop', as is price") as caught:
-        client.cached("shop", ttl=60)(wrap(stock))
-    assert (caught[0].filename, first("tea")) == (__file__, 3)
-
-
-def test_two_functions_warn_only_in_one_store_and_while_both_exist(client: Client, tmp_path) -> None:
-    kept = [client.cached("shop", ttl=60)(price)]
-    with coterie.connect("memory:") as other:
-        other.cached("shop", ttl=60)(stock)
-    with coterie.connect(f"local:{tmp_path}") as first, coterie.connect(f"local:{tmp_path}") as second:
-        kept.append(first.cached("shop", ttl=60)(price))
-        with pytest.warns(RuntimeWarning, match="'shop'"):
-            second.cached("shop", ttl=60)(stock)
-    kept.clear()
-    client.cached("shop", ttl=60)(stock)
-
-
-def test_a_function_that_is_defined_again_or_was_refused_gives_no_warning(
-    client: Client, monkeypatch
-) -> None:
-    with pytest.raises(coterie.ConfigError) as refusal:
-        client.cached("shop", ttl=60, ignore=["color"])(stock)
-    # A script is a second module if it is also imported.
-    script = types.ModuleType("script")
-    script.__file__ = __file__
-    monkeypatch.setitem(sys.modules, "script", script)
-    functions = price, types.FunctionType(price.__code__, vars(script))
-    kept = [client.cached("shop", ttl=60)(function) for function in functions]
-    assert [function("tea") for function in kept] == [3, 3]
-    assert "color" in str(refusal.value)

@@ -299,11 +299,14 @@ def test_a_cached_function_answers_in_an_outage_and_shares_again_after_it(
     mortal: coterie.Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("coterie._cluster.recipes.caches.caches_sync._LOCAL_RESULTS", 2)
-    computed, before = [], followers()
+
+    def compute(n):
+        computed.append(n)
+        return answers.pop(n, 2 * n)
+
+    computed, answers, before = [], {7: "shared"}, followers()
     with mortal.connect(timeout=0.3) as client:
-        double, closed = (
-            client.cached("double", ttl=600)(lambda n: computed.append(n) or 2 * n) for _ in "ab"
-        )
+        double, closed = (client.cached("double", ttl=600)(compute) for _ in "ab")
         mortal.kill(0)
         assert [double(n) for n in (1, 1, 2, 3, 3, 1)] == [2, 2, 4, 6, 6, 2]
         assert computed == [1, 2, 3, 1], "it keeps the last two results for itself"
@@ -315,8 +318,8 @@ def test_a_cached_function_answers_in_an_outage_and_shares_again_after_it(
         with pytest.raises(coterie.StoppedError):
             closed(1)
         mortal.restart(0)
-        with mortal.connect(timeout=30) as other, pytest.warns(RuntimeWarning, match="a name of its own"):
-            assert other.cached("double", ttl=600)(lambda n: "shared")(7) == "shared"
+        with mortal.connect(timeout=30) as other:
+            assert other.cached("double", ttl=600)(compute)(7) == "shared"
         eventually(lambda: double(7) == "shared")
         eventually(lambda: followers() <= before)
 
@@ -327,11 +330,15 @@ def test_an_outage_during_a_computation_holds_up_neither_it_nor_those_who_wait(
 ) -> None:
     begun, goes_on = threading.Event(), threading.Event()
     with mortal.connect(timeout=0.3) as client, ThreadPoolExecutor(2) as threads:
-        slow = client.cached("work", ttl=600)(lambda: begun.set() or (goes_on.wait(60) and "first"))
+
+        @client.cached("work", ttl=600)
+        def slow():
+            return "second" if begun.is_set() else begun.set() or (goes_on.wait(60) and "first")
+
         first = threads.submit(slow)
         assert begun.wait(60)
         keys = client.status(timeout=30).keys
-        second = threads.submit(client.cached("work", ttl=600)(lambda: "second"))
+        second = threads.submit(client.cached("work", ttl=600)(slow.__wrapped__))
         eventually(lambda: second.done() or client.status(timeout=30).keys > keys)
         mortal.kill(0)
         assert second.result(60) == "second"
@@ -569,8 +576,13 @@ def test_random_calls_outages_and_compactions_agree_with_a_plain_model(
 
 
 def test_a_result_of_other_parameters_or_of_a_class_that_is_gone_is_computed_again(monkeypatch):
+    def cached(version):
+        """Cache a lambda as another version of one function."""
+        version.__code__ = version.__code__.replace(co_name="price")
+        version.__qualname__ = "price"
+        return client.cached("price", ttl=600)(version)
+
     with coterie.connect("memory:", timeout=30) as client:
-        cached = client.cached("price", ttl=600)
         assert cached(lambda article, currency="usd": (article, currency))("tea", "usd") == ("tea", "usd")
         assert cached(lambda article, currency="usd": None)("tea") == ("tea", "usd")
         assert cached(lambda article, currency="eur": (article, currency))("tea", "eur") == ("tea", "eur")

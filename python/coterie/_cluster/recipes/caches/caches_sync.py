@@ -15,7 +15,6 @@ from typing import Any
 from coterie._base.former import keep_pickled_paths
 from coterie._base.simulated import PerProcess
 from coterie._cluster.client.arguments import refused, seconds
-from coterie._cluster.client.bases import store_of
 from coterie._cluster.client.contexts_sync import BaseClient, Context, context_of
 from coterie._cluster.client.cores import OUTAGES
 from coterie._cluster.client.keys import prefix_of
@@ -23,7 +22,6 @@ from coterie._cluster.client.locks_sync import RecipeLock
 from coterie._cluster.client.rules import NO_RECORDS
 from coterie._cluster.client.threads import OPERATORS_WAIT, owner, sleep, try_spawn
 from coterie._cluster.recipes.caches import results
-from coterie._cluster.recipes.caches.names import record_name
 from coterie._cluster.recipes.caches.results import Budget, Cache, Call, Keys, Stored, log
 from coterie._cluster.recipes.followers_sync import delete_each
 from coterie._cluster.recipes.objects.methods import Arguments, Keywords
@@ -67,6 +65,7 @@ def cached(
             plain = "a plain function; for a coroutine function, use an asyncio client"
             raise refused("function", function, plain if OPERATORS_WAIT else "a coroutine function")
         keys = Keys(prefix, function, ignore)
+        keys.identify(function, client)
         caches = PerProcess(lambda: _Cache(client, prefix, ttl, stale, budgets.get(), keys))
 
         # The wrapper is a real function, so that frameworks can see whether it is a coroutine function.
@@ -77,7 +76,6 @@ def cached(
         for method in ("invalidate", "delete", "close"):
             vars(call)[method] = _bound(caches, method)
         vars(call)["_invalidate_method"] = _bound(caches, "invalidate_method")
-        record_name(store_of(client), name, call)
         return results.Method(call) if results.is_in_class(function) else call
 
     return decorate
@@ -100,7 +98,7 @@ class _Cache(Cache[BaseClient]):
         """Delete the result for these arguments, in all processes. A result being computed will not be stored."""
         key = self._keys.of(args, named)[0]
         self._local = {}
-        self._context().kv.transaction().delete(key).delete(key + results.COMPUTING).commit()
+        self._context().kv.transaction().delete(prefix=key).commit()  # with markers and other functions
 
     def invalidate_method(self, instance: object, /, *args: object, **named: object) -> None:
         """Call `invalidate` for a method of an instance."""
@@ -126,8 +124,8 @@ class _Cache(Cache[BaseClient]):
 
     def call(self, function: _Function, args: Arguments, named: Keywords) -> object:
         context = self._context()
-        call = Call(*self._keys.of(args, named), self._age_max)
-        if (computation := (call.key, owner())) in self._computing:
+        call = Call(*self._keys.of(args, named), self._age_max, self._keys.identify(function, self._origin))
+        if (computation := (call.base, owner())) in self._computing:
             return function(*args, **named)  # a recursive call would wait for its own lock
 
         def compute() -> None:
@@ -160,9 +158,9 @@ class _Cache(Cache[BaseClient]):
 
     def _unshared(self, call: Call, compute: _Compute) -> object:
         local = self._local
-        if call.read(local.get(call.key)) >= self._ttl:
+        if call.read(local.get(call.base)) >= self._ttl:
             compute()
-            local[call.key] = call.record()
+            local[call.base] = call.record()
             for oldest in [*local][:-_LOCAL_RESULTS]:
                 local.pop(oldest, None)
         return call.result
@@ -178,7 +176,7 @@ class _Cache(Cache[BaseClient]):
 
     def _share(self, context: Context, call: Call, compute: _Compute) -> None:
         """Read the stored result, or compute and store it if this call gets the lock."""
-        while (age := call.read(context.kv.get(call.key))) >= self._ttl:
+        while (age := call.read(_stored(context, call))) >= self._ttl:
             lock = _lock(context, call)
             has_old = age < self._age_max
             before = context.kv.get(call.marker)
@@ -186,11 +184,16 @@ class _Cache(Cache[BaseClient]):
             # would otherwise last through any outage. The next read then shows whether the cluster is reachable.
             if lock.acquire(timeout=0 if has_old else context.timeout):
                 try:
-                    values = {entry.key.decode(): entry.value for entry in context.kv.range(call.key)}
+                    values = {entry.key.decode(): entry.value for entry in context.kv.range(call.base)}
+                    has_label = call.choose_key(
+                        values.get(call.base), values.get(call.base + results.COMPUTING)
+                    )
                     # The previous holder of the lock may have stored a result meanwhile.
                     if call.read(values.get(call.key)) < self._ttl:
                         return
                     if (marker := values.get(call.marker, b"")) == before or not marker.endswith(_FAILED):
+                        if not has_label and any(results.OTHERS in key[len(call.base) :] for key in values):
+                            context.kv.delete(prefix=call.base + results.OTHERS)
                         self._renew(context, call, compute)
                         return
                 finally:
@@ -204,7 +207,7 @@ class _Cache(Cache[BaseClient]):
                 return
 
     def _renew(self, context: Context, call: Call, compute: _Compute) -> None:
-        marker = results.stamp()
+        marker = results.stamp() + call.label()
         revision = context.kv.put(call.marker, marker)
         is_stored = False
         has_failed = False
@@ -273,9 +276,14 @@ class _Cache(Cache[BaseClient]):
             self._local = {}
 
 
+def _stored(context: Context, call: Call) -> bytes | None:
+    call.choose_key(stored := context.kv.get(call.base))
+    return stored if call.key == call.base else context.kv.get(call.key)
+
+
 def _lock(context: Context, call: Call) -> RecipeLock:
     # Use a separate prefix: on etcd, a lock's keys begin with its name, and would be mistaken for results.
-    return context.lock(f"coterie/lock/{call.key}")
+    return context.lock(f"coterie/lock/{call.own_key}")
 
 
 def _briefly(context: Context) -> float:

@@ -1,36 +1,124 @@
-"""The warning about two functions that are cached under one name."""
+"""Tells apart the functions that are cached under one name, in the same way in all processes."""
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import inspect
 import sys
 import weakref
+from pathlib import Path
+from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
-from coterie._base.warning import warn_caller
+from coterie._cluster.recipes.pickling.pickles import digest_of
 
-# The function that was last cached in each store under each name, for as long as the program can call it.
-_functions = weakref.WeakValueDictionary[tuple[object, str], Any]()
-
-
-def record_name(store: object, name: str, cached: Any) -> None:
-    """Record that a function is cached under a name, and warn if this process caches another one under it."""
-    ours = _definition_of(cached)
-    theirs = _definition_of(_functions.get((store, name), cached))
-    if ours != theirs:
-        warn_caller(
-            f"{ours[1]} is cached under the name {name!r}, as is {theirs[1]} in {theirs[0]}, so they can return each "
-            "other's results: give each function a name of its own"
-        )
-    _functions[store, name] = cached
+_SCRIPTS = ("__main__", "__mp_main__")
 
 
-def _definition_of(cached: Any) -> tuple[str, str]:
-    """Return the module and the qualified name of a cached function."""
-    function = cached.__wrapped__
-    if isinstance(function, functools.partial):
-        function = function.func
-    module = getattr(function, "__module__", "")
-    # A script that is also imported has two names, but one file.
-    file = getattr(sys.modules.get(module), "__file__", module)
-    return file, getattr(function, "__qualname__", type(function).__qualname__)
+class _Value:
+    """A value that is bound to a function, and its description at that time."""
+
+    def __init__(self, value: Any) -> None:
+        self._value = value  # keeps its id from being reused
+        kind = type(value)
+        # The class may be defined in the script in one process, and in its import in another.
+        digest = digest_of(value, kind.__module__)
+        self.description = _name_of(kind), digest or [digest_of(part) for part in _parts_of(value)]
+
+
+# By their ids, so that a function stays the same if it changes such a value and is then decorated again.
+_values = weakref.WeakValueDictionary[int, _Value]()
+# The cached functions that this process can still call.
+_identities = weakref.WeakValueDictionary[int, "Identity"]()
+
+
+class Identity:
+    """A cached function's module and qualified name, and the values that are bound to it."""
+
+    def __init__(self, prefix: str, function: object, client: object, tag: str = "") -> None:
+        self.prefix = prefix
+        self._values = list[_Value]()
+        #: The digest of all that identifies the function. The cache's own client differs between processes.
+        self.tag = tag or digest_of(self._describe(function, [id(client)]))[:16]
+        _identities[id(self)] = self
+
+    def is_alone(self) -> bool:
+        """Return whether this process caches no other function under the same name."""
+        others = filter(None, (reference() for reference in _identities.valuerefs()))
+        return all(each.prefix != self.prefix or each.tag == self.tag for each in others)
+
+    def _describe(self, value: Any, skipped: list[int]) -> object:
+        if id(value) in skipped:
+            return None
+        # A closure may contain itself.
+        describe = functools.partial(self._describe, skipped=[*skipped, id(value)])
+        kind = type(value)  # `isinstance` would evaluate a lazy proxy
+        wrapped = inspect.getattr_static(value, "__wrapped__", None)
+        # The closure of a cached function holds the state of its process.
+        if type(wrapped) is FunctionType and (kind is not FunctionType or "invalidate" in vars(value)):
+            description = describe(wrapped)
+        elif kind is FunctionType:
+            # All lambdas of a scope have one name.
+            code = _code_of(value.__code__) if value.__code__.co_name == "<lambda>" else None
+            description = _name_of(value), code, [*map(describe, _bound_values(value))]
+        elif kind is MethodType:
+            description = describe(value.__func__), describe(value.__self__)
+        elif kind is BuiltinMethodType:
+            description = value.__qualname__, describe(value.__self__)
+        elif issubclass(kind, functools.partial):
+            keywords = [(name, describe(value.keywords[name])) for name in sorted(value.keywords)]
+            description = describe(value.func), [*map(describe, value.args)], keywords
+        elif issubclass(kind, type | ModuleType):
+            description = _name_of(value) if issubclass(kind, type) else value.__name__
+        else:
+            bound = _values.get(id(value)) or _values.setdefault(id(value), _Value(value))
+            self._values.append(bound)
+            description = bound.description
+        return description
+
+
+def _parts_of(value: Any) -> list[object]:
+    """Return the elements or the public attributes of a value that cannot be pickled as a whole."""
+    with contextlib.suppress(Exception):  # it has no attributes, or is a proxy without a target
+        if isinstance(value, list | tuple):
+            return [*value]
+        if isinstance(value, dict):
+            return [*value.items()]
+        return [item for item in [*vars(value).items()] if not item[0].startswith("_")]
+    return []
+
+
+def _bound_values(function: Any) -> list[object]:
+    """Return the values of a closure, and the defaults, with which a loop or a factory may bind values."""
+    values = []
+    for cell in function.__closure__ or ():
+        with contextlib.suppress(ValueError):  # not assigned yet
+            values.append(cell.cell_contents)
+    if "<" in function.__qualname__:
+        values += [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
+    return values
+
+
+def _code_of(code: CodeType) -> object:
+    constants = [_code_of(each) if isinstance(each, CodeType) else each for each in code.co_consts]
+    return code.co_code, code.co_names, constants
+
+
+def _name_of(definition: Any) -> tuple[str, str]:
+    return _module_of(definition), definition.__qualname__
+
+
+def _module_of(definition: Any) -> str:
+    """Return the name of a definition's module. For the script, it is the name under which it would be imported."""
+    name: str = definition.__module__
+    if name not in _SCRIPTS:
+        return name
+    script = sys.modules.get(name)
+    if (spec := getattr(script, "__spec__", None)) is not None:
+        return str(spec.name)
+    path = Path(getattr(script, "__file__", None) or "__main__").absolute()
+    names = [path.stem]
+    while path.parent.name and ((path := path.parent) / "__init__.py").exists():
+        names.insert(0, path.name)
+    return ".".join(names)

@@ -8,6 +8,7 @@ import functools
 import inspect
 import logging
 import os
+import re
 import secrets
 import time
 import weakref
@@ -20,6 +21,7 @@ from coterie._base.former import keep_pickled_paths
 from coterie._base.sizes import parse_bytes
 from coterie._cluster.client.arguments import refused
 from coterie._cluster.client.values import Entry
+from coterie._cluster.recipes.caches.names import Identity
 from coterie._cluster.recipes.objects.methods import Arguments, Keywords
 from coterie._cluster.recipes.pickling.pickles import digest_of, dumps_result, loads_result, shapes_of
 from coterie._cluster.recipes.pickling.shapes import ShapeError
@@ -29,6 +31,11 @@ log = logging.getLogger("coterie.client")
 
 #: While a result is computed, a key with this suffix exists. Deleting it prevents the result from being stored.
 COMPUTING: Final = "/computing"
+#: Follows a call's key in the keys of further functions that are cached under the same name.
+OTHERS: Final = "/by/"
+# The line in a result or a marker that names its function and its lifetime. Earlier releases write none, and skip it.
+_LABEL = b"\ncached by "
+_LABEL_FIELDS = re.compile(_LABEL + rb"(\w{16}) for ([\d.e+-]+|inf)\n")
 #: The fraction of the store's quota that jobs and Django's caches leave free for locks and other keys.
 DEFAULT_RESERVE = 1 / 8
 # Seconds after which a `COMPUTING` key is assumed to have been left behind by a dead process.
@@ -81,6 +88,10 @@ class Keys:
     `Decimal("1.50")`, and two pydantic models differ if a field was set explicitly in only one of them.
     """
 
+    # Pickles have only the tag, and those of earlier releases have neither.
+    _identity: Identity | None = None
+    _tag = ""
+
     def __init__(self, prefix: str, function: Callable[..., object], ignore: tuple[str, ...]) -> None:
         self._home = prefix  # pickles have this name
         self._ignore = ignore
@@ -93,6 +104,16 @@ class Keys:
             advice = "; put `cached` below the other decorators" if hasattr(function, "__wrapped__") else ""
             raise refused("ignore", ignore, f"some of the function's parameters, which are {names}{advice}")
         self._ending = _ending_of(function) + ",".join(sorted(ignore)).encode()
+
+    def identify(self, function: object, client: object) -> Identity:
+        """Return the function's identity, which the first call of this method fixes."""
+        if self._identity is None:
+            self._identity = Identity(self._home, function, client, self._tag)
+            self._tag = self._identity.tag
+        return self._identity
+
+    def __getstate__(self) -> dict[str, object]:
+        return vars(self) | {"_identity": None}
 
     def of(self, args: Arguments, named: Keywords) -> tuple[str, bytes]:
         """Return a call's key, and the suffix that a stored result must have to be valid for this call."""
@@ -132,11 +153,20 @@ class Keys:
 
 
 class Call:
-    """One call of a cached function, and its result once it is known."""
+    """One call of a cached function, and its result once it is known.
 
-    def __init__(self, key: str, ending: bytes, age_max: float) -> None:
-        self.key = key
-        self.marker = key + COMPUTING
+    The arguments alone give the key `base`, where the first function of a name stores its result, as earlier releases
+    do. Other functions use keys below it. An earlier release's `invalidate` deletes only `base`, so those keys count only
+    while `base` or its marker has a label: a caller that finds none deletes them before it computes.
+    """
+
+    def __init__(self, base: str, ending: bytes, age_max: float, identity: Identity) -> None:
+        self.base = base
+        #: The key of this function's result if another function has `base`.
+        self.own_key = base + OTHERS + identity.tag
+        #: The key that this call uses.
+        self.key = base
+        self._identity = identity
         self._ending = ending
         self._age_max = age_max
         self.result: object = None
@@ -144,9 +174,25 @@ class Call:
         self.is_started = False
         self.is_computed = False
 
+    @property
+    def marker(self) -> str:
+        """The key that exists while the result is computed."""
+        return self.key + COMPUTING
+
+    def choose_key(self, *stored: bytes | None) -> bool:
+        """Choose `key` by the values of `base` and its marker. Return whether one of them has a label."""
+        tag = next(filter(None, (_label_of(value)[0] for value in stored if value)), "")
+        self.key = self.base if tag in ("", self._identity.tag) else self.own_key
+        return bool(tag)
+
+    def label(self) -> bytes:
+        """Return the line that marks a value as this function's."""
+        return _LABEL + f"{self._identity.tag} for {self._age_max}\n".encode()
+
     def record(self) -> bytes:
         """Return the result as it is stored."""
-        return stamp() + dumps_result(self.result) + self._ending
+        pickled, _, shapes = dumps_result(self.result).rpartition(b"\n")
+        return stamp() + pickled + self.label() + shapes + self._ending
 
     def read(self, stored: bytes | None) -> float:
         """Load `result` from `stored` and return its age in seconds, or infinity if no usable result is stored."""
@@ -154,6 +200,10 @@ class Call:
             return inf
         # Also accept a bare pickle (which ends with a period), because earlier releases append no suffix.
         if not stored.endswith((b".", self._ending)):
+            return inf
+        # A result without a label is of an earlier release, which required a name for each function.
+        tag = _label_of(stored)[0]
+        if tag != self._identity.tag and (tag or not self._identity.is_alone()):
             return inf
         try:
             self.result = loads_result(stored.partition(b"\n")[2].removesuffix(self._ending))
@@ -171,11 +221,15 @@ class Stored(NamedTuple):
     age: float
     size: int
     key: bytes
+    #: The seconds for which the key's own function uses it; 0 if that is unknown.
+    lifetime: float
 
     @classmethod
     def of(cls, entry: Entry) -> Stored:
         """Describe an entry."""
-        return cls(_age_of(entry.value), size_of(entry.key, entry.value), entry.key)
+        return cls(
+            _age_of(entry.value), size_of(entry.key, entry.value), entry.key, _label_of(entry.value)[1]
+        )
 
     @property
     def is_result(self) -> bool:
@@ -184,7 +238,7 @@ class Stored(NamedTuple):
 
     def is_expired(self, age_max: float) -> bool:
         """Return whether this key is too old for any caller to use."""
-        return self.age >= (age_max if self.is_result else _LONGEST_COMPUTATION)
+        return self.age >= (max(age_max, self.lifetime) if self.is_result else _LONGEST_COMPUTATION)
 
 
 class Budget:
@@ -313,6 +367,11 @@ def size_of(key: str | bytes, value: bytes) -> int:
 def _age_of(stored: bytes) -> float:
     # Use the absolute value, so that setting the clock back does not keep a result forever.
     return abs(time.time() - float(stored.partition(b"\n")[0]))
+
+
+def _label_of(stored: bytes) -> tuple[str, float]:
+    found = _LABEL_FIELDS.match(stored, max(stored.rfind(_LABEL), 0))
+    return ("", 0.0) if found is None else (found[1].decode(), float(found[2]))
 
 
 def _is_same(value: object, default: object) -> bool:

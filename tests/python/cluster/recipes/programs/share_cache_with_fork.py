@@ -40,4 +40,9 @@ worker.start()
 worker.join()
 assert worker.exitcode == 0
 with coterie.connect(url, secret=secret, timeout=30) as other:
-    assert other.cached(name, ttl=600)(lambda number: None)(0) == worker.pid
+
+    @other.cached(name, ttl=600)
+    def owner(number):
+        return None
+
+    assert owner(0) == worker.pid
