@@ -256,14 +256,20 @@ def dialer_of(
         return dialer
     if dialer.cluster == variable("CLUSTER"):  # `connect` does not read the variable for this address either
         dialer = dialer._replace(cluster="coterie")
-    # These commands examine a store. With a mistyped path, they must not create one and report that it is empty.
-    if not directory.has_store():
-        raise ConfigError(f"there is no store in {directory.path}: check the path")
+    require_store(directory.url)
     args.hosting_client = connect(directory.url, **dialer._asdict())
     # The dialer's clients do not wait for a member that is starting. The command itself reports an outage.
     with contextlib.suppress(AuthError, UnavailableError):
         args.hosting_client.status()
     return dialer
+
+
+def require_store(url: str) -> None:
+    """Refuse a ``local:`` address without a store. Connecting would create one, and a mistyped path would look empty."""
+    if (directory := LocalDirectory.of(url)) is not None and not directory.has_store():
+        raise ConfigError(
+            f"there is no store in {directory.path}: check the path, or create a store with `coterie put`"
+        )
 
 
 def positive(text: str, unit: str = "seconds") -> float:

@@ -10,7 +10,7 @@ import os
 import sys
 from typing import Any
 
-from coterie._cli._shared import Parser, complain, counted, positive, trust, whole_number
+from coterie._cli._shared import Parser, complain, counted, positive, require_store, trust, whole_number
 from coterie._cluster.client.values import Entry
 from coterie._cluster.connect.environment import DEFAULTS, completed
 from coterie._cluster.connect.interface_sync import Client, connect
@@ -19,6 +19,8 @@ from coterie.exceptions import ConfigError
 # The exit status for a missing key. It is neither 1 nor 2, so that a script can tell a missing key from a failure or a
 # wrong option.
 _MISSING = 3
+# The commands that may create a `local:` store.
+_CREATORS = ("put", "lock", "worker")
 
 _GET_HELP = f"""
 Prints the value of a key. The exit status is {_MISSING} if the key does not exist. A file or a pipe gets the
@@ -97,7 +99,7 @@ def declare_delete(command: Parser) -> None:
     keys.add_argument(
         "--prefix", type=os.fsencode, help="delete all keys with this prefix, which must not be empty"
     )
-    keys.add_argument("--all", action="store_true", help="delete all keys")
+    keys.add_argument("--all", action="store_true", help="delete all keys, except those of locks and recipes")
     command.add_client()
 
 
@@ -158,6 +160,8 @@ def client_of(args: argparse.Namespace) -> Client:
 
 def client_options(args: argparse.Namespace) -> dict[str, Any]:
     """Return the keyword arguments of `connect` for the options that `add_client` added."""
+    if args.command not in _CREATORS:
+        require_store(args.url)
     given = {name: getattr(args, name) for name in ("cluster", "timeout") if getattr(args, name) is not None}
     return completed(args.url, **DEFAULTS | given | trust(args))
 
@@ -167,7 +171,7 @@ def escaped(data: bytes, keep: str = "") -> str:
     text = data.replace(b"\\", b"\\\\").decode(errors="backslashreplace")
     if not text.isprintable():
         text = "".join(each if each.isprintable() or each in keep else ascii(each)[1:-1] for each in text)
-    return text.encode(encoding := sys.stdout.encoding or "utf-8", "backslashreplace").decode(encoding)
+    return text
 
 
 def _print_entry(args: argparse.Namespace, entry: Entry, *, has_value: bool = True, kind: str = "") -> None:

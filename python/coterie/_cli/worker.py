@@ -11,7 +11,15 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from coterie._base.system import signals
-from coterie._cli._shared import DEFAULT_URL, TRUST_OPTIONS, Parser, log_to_stderr, positive, whole_number
+from coterie._cli._shared import (
+    DEFAULT_URL,
+    TRUST_OPTIONS,
+    Parser,
+    log_to_stderr,
+    positive,
+    require_store,
+    whole_number,
+)
 from coterie._cli.keys import client_options
 from coterie._cluster.client.connections import connection_of
 from coterie._cluster.client.contexts_sync import context_of
@@ -114,6 +122,8 @@ def open_stores(args: argparse.Namespace, *, runs_jobs: bool = False) -> Iterato
             stack.enter_context(client)
         default = args.commands[args.command].get_default
         for store in stores:
+            if not runs_jobs:
+                require_store(getattr(store, "url", None) or "")  # Django's settings may have an address
             if store.client is client:
                 stack.callback(client.close)
             elif any(getattr(args, name) != default(name) for name in _CLIENT_OPTIONS):

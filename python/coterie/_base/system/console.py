@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import codecs
+import io
 import logging
 import shlex
 import sys
@@ -11,11 +13,9 @@ _LOG_TIMEOUT = 1.0
 
 if sys.platform == "win32":
     import _winapi
-    import codecs
     import contextlib
     import ctypes
     import errno
-    import io
     import os
     import re
     import subprocess
@@ -130,7 +130,9 @@ else:
     split = shlex.split
 
     def prepare_output() -> None:
-        """Do nothing, because the locale says how to encode the output."""
+        """Let standard output print escapes for the characters that the locale's encoding lacks."""
+        if isinstance(sys.stdout, io.TextIOWrapper) and codecs.lookup(sys.stdout.encoding).name != "utf-8":
+            sys.stdout.reconfigure(errors="backslashreplace")
 
     def enable_styles() -> bool:
         """Return whether standard output shows ANSI escape codes as styles."""
