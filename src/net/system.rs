@@ -49,3 +49,16 @@ impl WallClockWatch {
 pub fn locked<T>(lock: &Mutex<T>) -> MutexGuard<'_, T> {
     lock.lock().unwrap_or_else(PoisonError::into_inner)
 }
+
+/// Returns a path as one word of a command that a message suggests.
+pub(crate) fn shell_word(path: &std::path::Path) -> String {
+    let text = path.display().to_string();
+    let plain = if cfg!(windows) { "_-.:/\\" } else { "_-.:/" };
+    if text.chars().all(|it| it.is_alphanumeric() || plain.contains(it)) {
+        text
+    } else if cfg!(windows) {
+        format!("\"{text}\"")
+    } else {
+        format!("'{}'", text.replace('\'', r"'\''"))
+    }
+}

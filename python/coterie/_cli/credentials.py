@@ -6,6 +6,7 @@ import argparse
 import os
 from pathlib import Path
 
+from coterie._base.system import console
 from coterie._base.system.files import create_private_file
 from coterie._cli._shared import Parser
 from coterie._cluster.client.arguments import directory_path
@@ -71,6 +72,6 @@ def run_certs(args: argparse.Namespace) -> None:
     for each in args.names:
         name, _, listed = each.partition("=")
         hosts = tuple(listed.split(",")) if listed else LOOPBACK
-        certificate, key, authority = issue(directory, name, hosts)
+        certificate, key, authority = (console.quote(str(file)) for file in issue(directory, name, hosts))
         print(f"{name}, at {', '.join(hosts)}:")
         print(f"  --tls-certificate {certificate} --tls-key {key} --tls-authority {authority}")

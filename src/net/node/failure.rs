@@ -60,7 +60,7 @@ impl MemberFailure {
 
     /// Converts an error from the write-ahead log in `directory` into a failure.
     pub(super) fn journal(directory: &DataDirectory, error: &WalError) -> Self {
-        let accept_loss = format!("coterie accept-loss {}", directory.path.display());
+        let accept_loss = format!("coterie accept-loss {}", crate::system::shell_word(&directory.path));
         let (file, offset, complaint) = match error {
             WalError::Disk(error) => {
                 let is_full = error.reason == FileErrorReason::Full;

@@ -32,8 +32,9 @@ from pathlib import Path
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from coterie import _coterie
+from coterie._base.address import without_password
 from coterie._base.durable import make_directories, write_durably
-from coterie._base.system import files as local_files
+from coterie._base.system import console, files as local_files
 from coterie._cluster.member.reports import ARCHIVE
 from coterie._cluster.recipes.transactions.databases import CLUSTER_NAME_KEY
 from coterie.exceptions import ConfigError, CoterieError, StorageError
@@ -217,7 +218,7 @@ class Location:
 
     def __init__(self, address: str) -> None:
         #: The address without the user's name and password, for use in messages and keys.
-        self.address = re.sub(r"//[^/@]*@", "//", address)
+        self.address = without_password(address).replace("//***@", "//") if "://" in address else address
         #: Seconds after which an unresponsive location counts as unavailable; None uses the storage library's timeout.
         self.timeout: float | None = None
         # The latest storage operation. It keeps running even if its caller has stopped waiting.
@@ -461,7 +462,7 @@ class Location:
         if any(self.pieces()):
             raise ConfigError(f"{self.address}/identity is missing: {_REMEDY}")
         raise ConfigError(
-            f"{self.address} is not an archive: `coterie archive URL {self.address}` creates one"
+            f"{self.address} is not an archive: `coterie archive URL {console.quote(self.address)}` creates one"
         )
 
     def write_identity(self, identity: Identity) -> None:

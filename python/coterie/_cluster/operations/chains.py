@@ -7,6 +7,7 @@ import ssl
 from pathlib import Path
 from typing import NamedTuple
 
+from coterie._base.address import split_host_port
 from coterie._coterie import read_certificates
 
 
@@ -19,7 +20,6 @@ class Certificate(NamedTuple):
 
 def chain_at(address: str, tls: list[str], timeout: float) -> list[Certificate]:
     """Return the path of the certificate that a member sends. The caller has already verified the member."""
-    (host, _, port) = address.rpartition(":")
     (certificate, key, authority) = tls
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     # Skip verification, because we only read the certificates' dates and send nothing over this connection.
@@ -28,7 +28,7 @@ def chain_at(address: str, tls: list[str], timeout: float) -> list[Certificate]:
     try:
         context.load_cert_chain(certificate, key)
         with (
-            socket.create_connection((host.strip("[]"), int(port)), timeout) as plain,
+            socket.create_connection(split_host_port(address), timeout) as plain,
             context.wrap_socket(plain) as encrypted,
         ):
             # Use the private object, because `SSLSocket` has `get_unverified_chain` only from Python 3.13 on.

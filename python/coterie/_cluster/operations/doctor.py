@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import statistics
 import time
 from collections import Counter
@@ -10,6 +9,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Literal, NamedTuple
 
+from coterie._base.address import split_host_port
+from coterie._base.system.console import quote
 from coterie._cluster.member.reports import ARCHIVE, Report, is_full
 from coterie._cluster.operations.examination import DEBIAN_LOOPBACK, REFUSALS, Facts, Silence
 
@@ -87,7 +88,7 @@ def _access(facts: Facts) -> Iterator[Finding]:
             command = f"{_RENEW}. Only if its options differ, restart it with {option}"
         elif facts.answers:
             text += ". Other members accept this client, so this one was started with other settings"
-            command = f"coterie member {name} … {option}  # restart it with the settings of the other members"
+            command = f"coterie member {quote(name)} … {option}  # restart it with the settings of the other members"
         yield Finding(fault, name, text, command)
 
 
@@ -103,13 +104,13 @@ def _loopback(facts: Facts) -> Iterator[Finding]:
     """Members on this machine that other machines cannot reach, because their name stands for a loopback address."""
     for address in sorted(facts.loopback_names):
         name = facts.replies[address].name
-        (host, _, port) = address.rpartition(":")
+        host, port = split_host_port(address)
         yield Finding(
             "loopback name",
             name,
             f"{name} ({address}) listens only on {DEBIAN_LOOPBACK}, where other machines cannot reach it: /etc/hosts maps "
             f"{host} to that address, as on Debian and Ubuntu",
-            f"coterie member {name} … --listen 0.0.0.0:{port}  # or remove {host} from the line {DEBIAN_LOOPBACK} of /etc/hosts, and restart it",
+            f"coterie member {quote(name)} … --listen 0.0.0.0:{port}  # or remove {_in_comment(host)} from the line {DEBIAN_LOOPBACK} of /etc/hosts, and restart it",
         )
 
 
@@ -151,7 +152,7 @@ def _silent_members(facts: Facts) -> Iterator[Finding]:
         elif local is not None and not local.has_log:
             fault = "log lost"
             why = f"its write-ahead log is missing from {local.path}"
-            command = f"coterie member {member.name} --data-dir NEW_DIRECTORY --peers …  # or --join; it replaces its former self"
+            command = f"coterie member {quote(member.name)} --data-dir NEW_DIRECTORY --peers …  # or --join; it replaces its former self"
         elif local is not None and local.process is None and local.free < _SPARE * local.needed:
             fault = "disk full"
             command = _usage(local.path)
@@ -198,7 +199,7 @@ def _cut_off(facts: Facts) -> Iterator[Finding]:
                 answer.name,
                 f"{answer.name} answers here, but hears nothing from the leader {leader.name}: the network between them is cut, "
                 "maybe in one direction",
-                f"{_dial(leader.address)}  # on the machine of {answer.name}",
+                f"{_dial(leader.address)}  # on the machine of {_in_comment(answer.name)}",
             )
 
 
@@ -216,7 +217,7 @@ def _refusals(facts: Facts) -> Iterator[Finding]:
     for name, _ in Counter(name for pair in pairs for name in pair).most_common(1):
         (one, other), trouble = next(each for each in pairs.items() if name in each[0])
         text = f"{name} and other members do not accept each other. When {one} connects to {other}, {trouble}"
-        command = f"coterie logs --grep 'refused|cannot connect'  # then compare the options of {name} with those of the others"
+        command = f"coterie logs --grep 'refused|cannot connect'  # then compare the options of {_in_comment(name)} with those of the others"
         yield Finding("member refused", name, text, command)
 
 
@@ -231,7 +232,7 @@ def _one_way(facts: Facts) -> Iterator[Finding]:
                 sender.name,
                 f"nothing that {sender.name} sends arrives at {receiver.name}, although both answer here. The cluster works, but may "
                 "not survive the loss of another member. A firewall can be the cause",
-                f"{_dial(receiver.address)}  # on the machine of {sender.name}",
+                f"{_dial(receiver.address)}  # on the machine of {_in_comment(sender.name)}",
             )
 
 
@@ -278,7 +279,7 @@ def _unjoined(facts: Facts) -> Iterator[Finding]:
                 text += (
                     ". With roles, the name in its certificate needs `coterie roles grant NAME --administer`"
                 )
-            command = f"coterie logs coterie://{address}  # if it does not"
+            command = f"coterie logs {quote(f'coterie://{address}')}  # if it does not"
             yield Finding("not joined", answer.name, text, command)
 
 
@@ -309,7 +310,7 @@ def _foreign_members(facts: Facts) -> Iterator[Finding]:
             f"{cause}. Its directory may have the only copy of some writes, so do not delete or empty it. Save its keys, and decide "
             f"which cluster to keep. To add {answer.name} to the other one, move its directory aside, and start it with a new one",
             # Suggest a backup from the directory, because a member without a majority refuses a backup by URL.
-            f"coterie backup DIRECTORY FILE --accept-loss  # on its machine, after you have stopped {answer.name}; the directory keeps its data",
+            f"coterie backup DIRECTORY FILE --accept-loss  # on its machine, after you have stopped {_in_comment(answer.name)}; the directory keeps its data",
         )
 
 
@@ -319,7 +320,7 @@ def _moved(facts: Facts) -> Iterator[Finding]:
         member = next((member for member in facts.members if member.id == answer.id), None)
         if member is not None and facts.silence_of(member):
             text = f"{answer.name} answers at {address}, but the cluster looks for it at {member.address}, where it does not"
-            command = f"coterie member {answer.name} --advertise {address} --peers …  # with the new addresses of all members"
+            command = f"coterie member {quote(answer.name)} --advertise {quote(address)} --peers …  # with the new addresses of all members"
             yield Finding("changed address", answer.name, text, command)
 
 
@@ -345,7 +346,7 @@ def _pinned_quota(facts: Facts) -> Iterator[Finding]:
             f"all members have --quota {report['quota_setting']}, but the cluster's quota stays {report['quota']} while "
             f"{report['name']} has --format-version {report['format']}. Remove that option, once you no longer need to go back to "
             "the earlier release",
-            f"coterie member {report['name']} …  # restart it without --format-version",
+            f"coterie member {quote(report['name'])} …  # restart it without --format-version",
         )
 
 
@@ -399,7 +400,7 @@ def _disk(facts: Facts) -> Iterator[Finding]:
                 name,
                 f"the disk of {name} is nearly full: {free >> 20:,} MiB are free for {report['folder']}, and the next "
                 f"files need {needed >> 20:,} MiB. When they do not fit, the member stops",
-                f"{_usage(report['folder'])}  # on the machine of {name}",
+                f"{_usage(report['folder'])}  # on the machine of {_in_comment(name)}",
             )
 
 
@@ -422,7 +423,7 @@ def _slow_disk(facts: Facts) -> Iterator[Finding]:
             name,
             f"the disk of {name} ({report['folder']}) {symptom}, where a few milliseconds are normal. Writes wait for it unless a majority "
             "has faster disks",
-            f"iostat -x 1  # on the machine of {name}, to see whether the disk is busy or failing",
+            f"iostat -x 1  # on the machine of {_in_comment(name)}, to see whether the disk is busy or failing",
         )
 
 
@@ -439,7 +440,7 @@ def _clocks(facts: Facts) -> Iterator[Finding]:
                 f"the clock of {report['name']} is {abs(ahead):,.1f} s {'ahead' if ahead > 0 else 'behind'}. Locks and elections do not "
                 "depend on it, but certificates, the times in logs and in the audit trail, and delays of queues do. "
                 + _describe_expiry(report),
-                f"timedatectl set-ntp true  # on the machine of {report['name']}",
+                f"timedatectl set-ntp true  # on the machine of {_in_comment(report['name'])}",
             )
 
 
@@ -463,7 +464,7 @@ def _settings(facts: Facts) -> Iterator[Finding]:
                 report["name"],
                 f"{report['name']} has --quota {wanted}, and the cluster's quota is {report['quota']}. The leader's option applies once "
                 "all members use format 5. Give all members the same value, or the quota changes with the leader",
-                f"coterie member {report['name']} … --quota {report['quota']}  # or restart the others with --quota {wanted}",
+                f"coterie member {quote(report['name'])} … --quota {report['quota']}  # or restart the others with --quota {wanted}",
             )
     for setting, risk in _SHARED_SETTINGS.items():
         usual = statistics.mode([report[setting] for report in facts.reports] or [None])
@@ -471,7 +472,7 @@ def _settings(facts: Facts) -> Iterator[Finding]:
             if report[setting] != usual:
                 option = f"--{setting.replace('_', '-')}"
                 text = f"{report['name']} has {option} {report[setting]}, and other members have {usual}. All must have the same, or {risk}"
-                command = f"coterie member {report['name']} … {option} {str(usual).lower()}"
+                command = f"coterie member {quote(report['name'])} … {option} {str(usual).lower()}"
                 yield Finding("different settings", report["name"], text, command)
 
 
@@ -492,7 +493,7 @@ def _versions(facts: Facts) -> Iterator[Finding]:
             member.name,
             f"{member.name} has used format {version} for {seconds / 60:,.0f} minutes, while other members have format {newest}. "
             "The new format's features do not work until all members have it",
-            f"coterie --version  # on the machine of {member.name}; install the new release there, and restart it without --format-version",
+            f"coterie --version  # on the machine of {_in_comment(member.name)}; install the new release there, and restart it without --format-version",
         )
 
 
@@ -507,7 +508,7 @@ def _archive(facts: Facts) -> Iterator[Finding]:
             f"nothing is archived to {location}: the archiver has ended, or is waiting for that location to work again, as its log then says. "
             "Changes are lost for the archive when the cluster discards its history. If the archive is no longer wanted, delete "
             f"the key {ARCHIVE}place",
-            f"coterie archive URL {shlex.quote(location)}  # unless it runs",
+            f"coterie archive URL {quote(location)}  # unless it runs",
         )
     if gap:
         text = f"the archive at {location} lacks the changes {gap}: these states cannot be restored, but later ones can"
@@ -528,7 +529,7 @@ def _files(facts: Facts) -> Iterator[Finding]:
                 name,
                 f"{name} has {files:,} open files and connections, and its process may have {limit:,}: "
                 "soon it refuses clients. LimitNOFILE= of systemd or `ulimit -n` set this for the next start",
-                f"prlimit --pid {report['process']} --nofile={max(16384, 2 * limit)}  # on the machine of {name}",
+                f"prlimit --pid {report['process']} --nofile={max(16384, 2 * limit)}  # on the machine of {_in_comment(name)}",
             )
 
 
@@ -542,14 +543,14 @@ def _clients(facts: Facts) -> Iterator[Finding]:
                 name,
                 f"{name} refuses new clients, because it has reached its limit of {limit:,}. "
                 "Close the clients that are not in use, or restart it with a higher limit",
-                f"coterie member {name} … --clients-max {2 * limit}",
+                f"coterie member {quote(name)} … --clients-max {2 * limit}",
             )
 
 
 def _certificates(facts: Facts) -> Iterator[Finding]:
     for report in facts.reports:
         name = report["name"]
-        recheck = f"coterie doctor URL  # again, after you have corrected the file of {name}"
+        recheck = f"coterie doctor URL  # again, after you have corrected the file of {_in_comment(name)}"
         if trouble := report["certificate_trouble"]:
             text = f"{name} cannot use the files of its certificate ({trouble}). It keeps running for now, but would not start again"
             is_of_authority = report.get("is_authority_unusable")  # members up to 0.6 do not report it
@@ -613,21 +614,26 @@ _RULES: tuple[Callable[[Facts], Iterator[Finding]], ...] = (
 )
 
 
+def _in_comment(name: str) -> str:
+    """Return a name for a command's comment. A line break would end the comment, and interactive zsh has none."""
+    return quote(repr(name)[1:-1])
+
+
 def _usage(path: Path | str) -> str:
     """Return the command that shows the largest directories on the disk of `path`."""
-    return f'du -xhd1 "$(findmnt -no TARGET -T {shlex.quote(str(path))})" | sort -h'
+    return f'du -xhd1 "$(findmnt -no TARGET -T {quote(str(path))})" | sort -h'
 
 
 def _remedy(silence: Silence, address: str, name: str = "NAME") -> str:
-    host, _, port = address.rpartition(":")
+    host, port = split_host_port(address)
     remedies = {
-        "stopped": f"coterie member {name} --data-dir DIRECTORY --listen {address}  # on its machine, with the same options as before; with an empty directory, never without --peers or --join",
-        "replaced": f"coterie members remove {name}  # if its data is lost; otherwise start it at another address",
+        "stopped": f"coterie member {quote(name)} --data-dir DIRECTORY --listen {quote(address)}  # on its machine, with the same options as before; with an empty directory, never without --peers or --join",
+        "replaced": f"coterie members remove {quote(name)}  # if its data is lost; otherwise start it at another address",
         "silent": f"ss -ltnp 'sport = :{port}'  # on its machine, to see which process listens there",
     }
-    return remedies.get(silence.fault, f"ping -c 3 {host}")
+    return remedies.get(silence.fault, f"ping -c 3 {quote(host)}")
 
 
 def _dial(address: str) -> str:
-    host, _, port = address.rpartition(":")
-    return f"nc -vz {host} {port}"
+    host, port = split_host_port(address)
+    return f"nc -vz {quote(host)} {port}"

@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
+from coterie._base.address import split_host_port
 from coterie._base.system import usage
 from coterie._cluster.client.values import MemberInfo
 from coterie._cluster.connect.urls import member_addresses
@@ -305,10 +306,10 @@ def _tls_paths(dialer: Dialer) -> list[str]:
 
 def _explain(address: str, cause: str, reason: str) -> Silence:
     """Return why a member does not answer. A plain connection shows whether its process or its machine is gone."""
-    host, _, port = address.rpartition(":")
+    host, port = split_host_port(address)
     is_closed = False
     try:
-        connection = socket.create_connection((host.strip("[]"), int(port)), _CONNECT)
+        connection = socket.create_connection((host, port), _CONNECT)
         # A forwarded port without a server behind it accepts the connection, and closes it at once.
         with connection, contextlib.suppress(TimeoutError):
             is_closed = connection.recv(1) == b""
@@ -335,16 +336,16 @@ def _explain(address: str, cause: str, reason: str) -> Silence:
 
 def _is_name(host: str) -> bool:
     """Return whether a host is the name of a machine, and not an IP address or `localhost`."""
-    return host != "localhost" and not re.fullmatch(r"[\d.]+|\[.*\]", host)
+    return host != "localhost" and not re.fullmatch(r"[\d.]+|.*:.*", host)
 
 
 def _is_loopback_name(address: str) -> bool:
     """Return whether a member listens only on `DEBIAN_LOOPBACK`, because this machine resolves its name to that."""
-    host, _, port = address.rpartition(":")
+    host, port = split_host_port(address)
     try:
         if _is_name(host) and socket.gethostbyname(host) == DEBIAN_LOOPBACK:
             # If the member listens on all interfaces, this connection succeeds, and there is no problem.
-            socket.create_connection(("127.0.0.1", int(port)), _CONNECT).close()
+            socket.create_connection(("127.0.0.1", port), _CONNECT).close()
     except OSError as error:
         return isinstance(error, ConnectionRefusedError)
     return False
