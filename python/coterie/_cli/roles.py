@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 
 from coterie import _coterie
@@ -10,12 +11,13 @@ from coterie._cli._shared import DEFAULT_URL, Parser, default_url, dialer_of, po
 from coterie._cluster.client.rules import user_name
 from coterie._cluster.connect.interface_sync import Client
 from coterie._cluster.member.reports import report
-from coterie.exceptions import ConfigError
+from coterie.exceptions import AuthError, ConfigError
 
 # Each action, and the number of names that it takes.
 _ACTIONS = {"list": 0, "grant": 1, "revoke": 1, "enable": 0, "disable": 0, "secret": 1, "whoami": 0}
 # The permissions that apply to prefixes.
 _RIGHTS = ("read", "write", "lock")
+_OFF = "off: named secrets are refused, and other clients may do everything, until `coterie roles enable`"
 
 _HELP = """
 Shows and changes the permissions of users. A user is the name in a client's certificate or named secret.
@@ -26,7 +28,7 @@ Actions:
 - grant, revoke: Add or remove permissions. Without options, revoke removes all of them.
 - enable, disable: Turn all rules on or off.
 - secret: Prints a named secret. It is derived from the cluster's secret and the name, so members store
-  nothing about it.
+  nothing about it. Members refuse it while roles are off.
 - whoami: Prints how the members identify this client.
 
 Rules:
@@ -131,7 +133,9 @@ def run_roles(args: argparse.Namespace) -> None:
             return
         if action != "list":
             getattr(client.roles, action)(*names, **rights if names else {})
-        _show(client, as_json=args.json)
+        # An administrator with a named secret is refused as soon as roles are off.
+        with contextlib.suppress(*[AuthError] if action == "disable" else []):
+            _show(client, as_json=args.json)
 
 
 def _show_caller(core: _coterie.ClientCore, args: argparse.Namespace) -> None:
@@ -162,7 +166,7 @@ def _show(client: Client, *, as_json: bool) -> None:
         fields = {user: {**prefixes[user], "administer": rights.administer} for user, rights in users.items()}
         print(json.dumps({"enabled": is_on, "users": fields}))
         return
-    state = "on" if is_on else "off: all clients may do everything until `coterie roles enable`"
+    state = "on" if is_on else _OFF
     print(f"roles are {state}")
     for user, rights in users.items():
         parts = [f"{right} {' '.join(map(repr, some))}" for right, some in prefixes[user].items() if some]

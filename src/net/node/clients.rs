@@ -31,6 +31,7 @@ use crate::system::{ExitWatch, locked};
 #[derive(Default)]
 pub(super) struct ServedConnection {
     pub(super) caller: Caller,
+    pub(super) has_named_secret: bool,
     /// The certificate of another member, if the client presented one and is trusted only for that reason.
     pub(super) peer_certificate: Option<PresentedCertificate>,
     out: OutgoingBytes,
@@ -95,6 +96,7 @@ impl ServedConnection {
         let out = OutgoingBytes::new(OUT_BYTES_MAX);
         let parts = agreed.parts();
         Self {
+            has_named_secret: !caller.is_trusted && agreed.hello.user().is_some(),
             caller,
             peer_certificate,
             out,

@@ -5,6 +5,7 @@ mod background;
 mod callers;
 mod closing;
 mod forming;
+mod named_secrets;
 mod outages;
 mod quota;
 mod reads;
@@ -116,6 +117,10 @@ pub(super) struct MemberWork {
     has_caught_up: bool,
     /// The pending read, if any, whose answer tells the member that it has caught up.
     roles_probe: Option<RequestId>,
+    /// True only while the requests are retried that have waited for that read.
+    are_roles_current: bool,
+    /// Whether requests with a named secret wait for that read.
+    holds_named_secrets: bool,
     outages: OutageWatch,
     wall_clock: WallClockState,
     observations: Observations,
@@ -173,7 +178,7 @@ impl Driver {
             self.advance_watches();
             self.run_effects();
             // Retry the held requests, because the member may now know the current access roles or semantics version.
-            if self.release(HoldReason::Roles)
+            if self.release_for_roles()
                 | self.release(HoldReason::Semantics)
                 | self.release(HoldReason::Store)
             {
@@ -246,7 +251,7 @@ impl Driver {
                 if self.replica().raft().is_contradicted_by(message) =>
             {
                 let name = &self.config.name;
-                let directory = self.directory.path.display();
+                let directory = crate::system::shell_word(&self.directory.path);
                 let complaint = format!(
                     "{name:?} has committed writes that the leader lacks, as after `coterie accept-loss` on the others. \
                      Save them with `coterie backup {directory} FILE --accept-loss`. Then restore that file on all \
@@ -395,7 +400,7 @@ impl Driver {
     fn reply(&mut self, asker: RequestSource, reply: MemberResult) {
         let mut reply = self.report_denial(&asker, reply);
         if let Some(connection) = asker.connection() {
-            reply = connection.fit(reply);
+            reply = connection.fit(self.withhold_from_named_secret(connection, reply));
         }
         match asker {
             RequestSource::Local(respond) => respond(reply),

@@ -45,6 +45,7 @@ impl Driver {
         if self.must_await_store(&asker, &ask) {
             return self.hold(HoldReason::Store, (asker, deadline, ask));
         }
+        let Some((asker, ask)) = self.admit_named_secret((asker, deadline, ask)) else { return };
         if self.must_await_roles(&asker, &ask) {
             return self.hold(HoldReason::Roles, (asker, deadline, ask));
         }
