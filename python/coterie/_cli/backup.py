@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from coterie import _coterie
+from coterie._base.address import without_password
 from coterie._cli._shared import (
     TRUST_OPTIONS,
     Parser,
@@ -20,6 +21,7 @@ from coterie._cli._shared import (
 )
 from coterie._cluster.connect.environment import variable
 from coterie._cluster.operations import backups
+from coterie._cluster.operations.archive_files import KeyState
 from coterie.exceptions import ConfigError
 
 _BACKUP_HELP = """
@@ -29,6 +31,9 @@ cluster with `coterie restore`. The backup has no locks, no leases, and no keys 
 
 The backup keeps each key's value, create revision, modification revision, version and deadline. A checksum
 lets `coterie restore` and `coterie archive verify FILE` detect damage.
+
+An existing file is replaced only if it is empty, a backup of this store, or a backup that names no store, as
+those of release 0.9.0 and earlier. A restored store also replaces the backup that it came from, and older ones.
 
 A differential backup reads all keys, and temporarily needs space for them next to the file.
 
@@ -57,8 +62,9 @@ All keys are restored, even if they exceed --quota. If the command warns that th
 members with a larger --quota. The history before the restored revision, the archiver's own keys and the
 cluster's name for transactions over databases are not restored.
 
-The command records each restore next to the backup (.NAME.restores) or in the archive (.restores), if it may
-write there. It uses that record to suggest --above for a later restore.
+Fencing tokens do not repeat. A single member begins at the clock, in microseconds since 1970. Several members
+must agree, so the command records each restore in .restores, next to the backup or in the archive, if it may
+write there. It refuses a second restore of the same store that lacks a high enough --above.
 
 Archives:
 - Restoring a revision gives the same keys as restoring a backup of that revision.
@@ -85,7 +91,8 @@ def declare_backup(command: Parser) -> None:
         "data_dir", metavar="source", help="coterie://host:port,… or the data directory of a stopped member"
     )
     command.add_argument(
-        "file", help="the file to write; an existing file is replaced once the backup is complete"
+        "file",
+        help="the file to write; an earlier backup of this store is replaced once the new one is complete",
     )
     command.add_argument(
         "--accept-loss",
@@ -124,14 +131,15 @@ def _back_up(args: argparse.Namespace, file: str) -> tuple[int, int, int]:
         return _back_up_directory(args, file)
     if ":" not in args.data_dir or Path(args.data_dir).drive:
         raise ConfigError(
-            f"{args.data_dir!r} is neither a directory nor an address, which begins with coterie:// or local:"
+            f"{without_password(args.data_dir)!r} is neither a directory nor an address, which begins with coterie:// or local:"
         )
     if args.accept_loss:
         raise ConfigError("--accept-loss is for a backup from a directory: a running cluster loses nothing")
     if args.quota is not None:
         raise ConfigError("--quota is for a backup from a directory: a running cluster knows its quota")
     cluster = args.cluster or variable("CLUSTER") or "coterie"
-    return backups.back_up(args.data_dir, file, dialer_of(args, args.timeout or 30.0, cluster, args.data_dir))
+    dialer = dialer_of(args, args.timeout or 30.0, cluster, args.data_dir)
+    return backups.back_up(args.data_dir, file, dialer, replaces=args.file)
 
 
 def _back_up_directory(args: argparse.Namespace, file: str) -> tuple[int, int, int]:
@@ -146,9 +154,11 @@ def _back_up_directory(args: argparse.Namespace, file: str) -> tuple[int, int, i
     print(f"{args.data_dir}: member {name!r}, revision {revision}, log up to entry {index} of term {term}")
     if not member.knows_quota() and args.quota is None:
         print(
-            "An earlier release wrote this directory without its quota, so 2 GiB is assumed. If the member ran with another "
-            "--quota, pass the same value here. Otherwise the backup may contain refused writes or lack acknowledged ones."
+            "A release before 0.4.0 wrote this directory without its quota, which decides the writes that it accepted. Pass "
+            "the member's --quota, which was 2147483648 by default. With --accept-loss, 2 GiB is assumed."
         )
+        if not args.accept_loss:
+            raise ConfigError("no backup was written: add --quota")
     if not is_complete:
         print(
             f"Writes that the other members acknowledged and {name!r} never received are not in this directory. If a majority of "
@@ -157,6 +167,8 @@ def _back_up_directory(args: argparse.Namespace, file: str) -> tuple[int, int, i
         )
         if not args.accept_loss:
             raise ConfigError("no backup was written: to accept the loss, add --accept-loss")
+    identity, origin = member.lineage()
+    backups.check_replaceable(Path(args.file), identity, [origin])
     return member.backup(file)
 
 
@@ -211,15 +223,15 @@ def run_restore(args: argparse.Namespace) -> None:
     peers = peers_of(args.peers)
     if args.at is not None and not is_archive:
         raise ConfigError("--at is for archives, and a backup has only one state")
+    record = backups.RestoreRecord(args.file, is_archive=is_archive)
     with tempfile.TemporaryDirectory(prefix="coterie-") as directory:
         full = Path(directory, "full")
-        if is_archive:
-            _extract_archive(args, full)
-        else:
-            full = backups.prepare_restore(args.file, args.base, args.above, full)
+        saved = _write_full_backup(args, full, is_archive=is_archive)
+        start = record.first_revision(saved, args.above or 0, args.name, peers)
         revision, expired, expiring, size = backups.restore(
-            full, args.data_dir, args.cluster, args.name, peers, args.quota
+            full, args.data_dir, args.cluster, args.name, peers, args.quota, start
         )
+    record.add(args.name, revision)
     print(
         f"{args.data_dir} is ready: start the member {args.name!r} with it. The store begins at revision {revision}"
     )
@@ -228,13 +240,28 @@ def run_restore(args: argparse.Namespace) -> None:
         print(
             "The new cluster serves once all its members are restored and run. This directory cannot join an existing cluster."
         )
+        if args.above is None:
+            print(
+                "If a cluster that has served was restored from another copy of this store's backups, restore all members "
+                "with --above and one of its fencing tokens."
+            )
     if size > _QUOTA_WARNING * args.quota:
         complain(
             args,
             f"warning: the keys take about {size:,} bytes, and the quota is {args.quota:,}. All are restored, but "
             "the store is full or nearly full from the start: start all members with a greater --quota",
         )
-    _warn_of_tokens(args, backups.record_restore(args.file, args.name, revision, is_archive=is_archive))
+
+
+def _write_full_backup(args: argparse.Namespace, file: Path, *, is_archive: bool) -> int:
+    """Write the state from which the member begins, and return its revision."""
+    if is_archive:
+        revision, state = _extract_archive(args)
+    else:
+        state = backups.read_for_restore(args.file, args.base)
+        revision = state.base_revision
+    state.save(file, revision)
+    return revision
 
 
 def _describe_omissions(expired: int, expiring: int) -> str:
@@ -245,33 +272,17 @@ def _describe_omissions(expired: int, expiring: int) -> str:
     return f"{text}, and {counted(expired, 'key')} whose ttl has run out. Restored with a deadline: {counted(expiring, 'key')}."
 
 
-def _extract_archive(args: argparse.Namespace, file: Path) -> None:
-    """Write the selected state of an archive as a full backup."""
+def _extract_archive(args: argparse.Namespace) -> tuple[int, KeyState]:
+    """Return the selected revision of an archive, and its keys."""
     from coterie._cluster.operations import archive_reader  # `coterie backup` does not need it
 
     if args.base is not None:
         raise ConfigError("--base is for differential backups, and an archive has its own full copies")
     revision, state = archive_reader.extract(args.file, args.at)
     # Print the revision, because the archive may grow between restores and all members must start from the same state.
-    print(f"{args.file}: revision {revision}. For the other members of the new cluster, use --at {revision}")
+    print(
+        f"{without_password(args.file)}: revision {revision}. For the other members of the new cluster, use --at {revision}"
+    )
     if not archive_reader.has_deadlines(args.file, revision):
         print("A release before 0.7.0 has archived part of this state, so keys with a ttl may be missing.")
-    state.save(file, max(revision, args.above or 0))
-
-
-def _warn_of_tokens(args: argparse.Namespace, earlier: int | None) -> None:
-    """Warn that fencing tokens may repeat those issued after an earlier restore.
-
-    `earlier` is the first revision of that restore, if known.
-    """
-    if earlier is not None:
-        complain(
-            args,
-            f"warning: {args.file} was restored before, to begin at revision {earlier}. If that cluster has "
-            f"served, this one may issue the same fencing tokens again: then restore all members again, with --above {earlier}",
-        )
-    elif args.above is None:
-        print(
-            "If another cluster was restored from a backup of the same cluster and has served, this one issues the same fencing "
-            "tokens again: then restore all members with --above and a token of that cluster."
-        )
+    return revision, state

@@ -35,6 +35,12 @@ impl BackupKeys {
         Ok(Self { revision, keys: Mutex::new(keys) })
     }
 
+    /// Return the store and the revision that the first 256 bytes of a backup name, or zeros; None if they are no backup.
+    #[staticmethod]
+    fn source_of(head: &[u8]) -> Option<(u64, u64)> {
+        store::source_of_backup(head)
+    }
+
     /// Return the revision of the backup that was read.
     fn revision(&self) -> u64 {
         self.revision

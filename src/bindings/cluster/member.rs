@@ -268,6 +268,11 @@ impl PyStoppedMember {
         (&member.name, member.is_complete, member.last.term, member.last.index, member.revision())
     }
 
+    /// Return the identity of the store, and the store and the revision from which it was restored. 0 is unknown.
+    fn lineage(&self) -> (u64, (u64, u64)) {
+        (self.0.identity(), self.0.origin)
+    }
+
     /// Write all keys to a file. Return the revision, and the number of keys and bytes.
     fn backup(&self, py: Python<'_>, path: PathBuf) -> PyResult<(u64, u64, u64)> {
         super::backup::warn_if_inexact(self.0.dating());
@@ -281,6 +286,8 @@ impl PyStoppedMember {
 /// that have expired, and the number that expire later.
 #[shielded]
 #[pyfunction]
+#[pyo3(signature = (file, data_dir, cluster, name, peers, quota, start = None))]
+#[expect(clippy::too_many_arguments, reason = "they are the options of `coterie restore`")]
 pub(crate) fn restore(
     py: Python<'_>,
     file: PathBuf,
@@ -289,8 +296,9 @@ pub(crate) fn restore(
     name: String,
     peers: BTreeMap<String, String>,
     quota: u64,
+    start: Option<u64>,
 ) -> PyResult<(u64, u64, u64)> {
-    let member = node::RestoreTarget { data_dir, cluster, name, peers, quota };
+    let member = node::RestoreTarget { data_dir, cluster, name, peers, quota, start };
     let restored = py.detach(|| node::restore(&file, &member)).map_err(|error| start_error(py, &error))?;
     Ok((restored.revision, restored.expired, restored.expiring))
 }

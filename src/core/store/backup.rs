@@ -12,6 +12,10 @@
 //! ```text
 //!   "coterdif" │ sum u64 │ sum of the full backup u64 │ revision │ the deleted keys │ the changed entries
 //! ```
+//!
+//! A backup names its store by [`Store::identity`], where earlier releases read it without effect. A full backup has
+//! it as the header's `revisions_max`, which a restore resets. Identities are odd, and earlier releases wrote an even
+//! number. A differential backup has it in its first deleted key, which no store can have.
 
 use std::collections::BTreeMap;
 use std::iter;
@@ -30,6 +34,8 @@ use crate::state::SNAPSHOT_LAYOUT;
 
 const MAGIC: &[u8; 8] = b"coterbak";
 const DIFFERENTIAL: &[u8; 8] = b"coterdif";
+/// The beginning of the deleted key that names a store. Clients cannot write under the prefix of lock queues.
+const STORE_KEY: &[u8] = b"\0queue/store";
 const DAMAGED: &str = "it is damaged, or not all of it is there";
 const IMPOSSIBLE: &str = "it has an entry that no store can have";
 
@@ -41,8 +47,30 @@ pub(super) const DEADLINES_IN_BACKUPS: u16 = 9;
 /// writes at 100,000 revisions per second.
 pub const RESTORED_BY: Revision = 1_000_000_000_000;
 
+/// Returns the identity of the store that a full or differential backup names, and the backup's revision. Both are 0 if
+/// it names no store. Returns `None` if the file is no backup. The first 256 bytes of the file are enough.
+pub fn source_of_backup(head: &[u8]) -> Option<(u64, Revision)> {
+    let (magic, rest) = head.split_first_chunk()?;
+    let word = |at: usize| rest.get(at..).and_then(<[u8]>::first_chunk).map(|it| u64::from_le_bytes(*it));
+    // In both kinds of backup, the revision follows 16 bytes.
+    let identity = match magic {
+        // A header of version 1 is shorter. In the others, the identity is the ninth word from the revision on.
+        MAGIC => word(16 + 8 * 8).filter(|_| rest[12..14] != [1, 0]),
+        // The revision, the number of deleted keys and the length of the first one precede that key.
+        DIFFERENTIAL => word(32 + STORE_KEY.len()).filter(|_| rest[32..].starts_with(STORE_KEY)),
+        _ => return None,
+    };
+    Some(identity.filter(|it| it & 1 == 1).zip(word(16)).unwrap_or_default())
+}
+
+fn store_of_backup(backup: &[u8]) -> u64 {
+    source_of_backup(backup).unwrap_or_default().0
+}
+
 /// A backup that is being written, page by page.
 pub struct BackupPages {
+    /// The identity of the store, or 0.
+    store: u64,
     /// The revision of the backup.
     revision: Revision,
     /// See [`Store::clock_lead`].
@@ -54,9 +82,9 @@ pub struct BackupPages {
 }
 
 impl BackupPages {
-    /// Begins a backup of all keys at `revision`, from a store with this [`Store::clock_lead`].
-    pub fn new(revision: Revision, clock_lead: i64) -> Self {
-        Self { revision, clock_lead, has_deadlines: false, keys: 0, digest: 0, sum: Xxh3::new() }
+    /// Begins a backup of all keys at `revision`, from a store with this identity and [`Store::clock_lead`].
+    pub fn new(store: u64, revision: Revision, clock_lead: i64) -> Self {
+        Self { store, revision, clock_lead, has_deadlines: false, keys: 0, digest: 0, sum: Xxh3::new() }
     }
 
     /// Returns the revision of the backup.
@@ -107,6 +135,9 @@ impl BackupPages {
         store.history.revision = self.revision;
         store.history.compacted = self.revision;
         store.history.digest = self.digest;
+        if self.store != 0 {
+            store.limits.revisions_max = self.store;
+        }
         let mut header = Vec::new();
         store.encode_header(
             if self.has_deadlines { DEADLINES_IN_BACKUPS } else { SNAPSHOT_LAYOUT },
@@ -126,12 +157,17 @@ impl Store {
     /// [jumps ahead](RESTORED_BY), so that clients of the old store get a "compacted" error. On failure, the
     /// error says what is wrong with the file.
     pub fn from_backup(backup: &Bytes, quota: u64) -> Result<Self, &'static str> {
+        Self::from_backup_at(backup, quota, None)
+    }
+
+    /// Like [`Store::from_backup`], but the revision jumps to `start`, if that is after the backup's.
+    pub fn from_backup_at(backup: &Bytes, quota: u64, start: Option<Revision>) -> Result<Self, &'static str> {
         let mut store = Self::read_backup(backup)?;
         store.limits = StoreLimits { quota, revisions_max: 0, ..store.limits };
         if store.next_deadline().is_some() {
             store.locks.semantics = store.semantics().max(DEADLINES_FROM);
         }
-        let revision = store.history.revision + RESTORED_BY;
+        let revision = start.filter(|it| *it > store.revision()).unwrap_or(store.revision() + RESTORED_BY);
         store.history.revision = revision;
         store.history.compacted = revision;
         // Rebuild the change log. This drops all its entries, because their revisions now count as compacted.
@@ -185,10 +221,11 @@ pub fn differential_backup(base: &Bytes, full: &Bytes) -> Result<Vec<u8>, Backup
     let after = Store::read_backup(full).map_err(|what| (false, what))?;
     let deleted = before.history.after(None).filter(|slot| after.history.get(&slot.key).is_none());
     let entries = after.history.after(None).map(|slot| slot.latest.entry(&slot.key));
+    let name = [STORE_KEY, &store_of_backup(full).to_le_bytes()].concat();
     let difference = BackupDifference {
         base: xxh3_64(base),
         revision: after.revision(),
-        deleted: deleted.map(super::versions::KeyHistory::read_key).collect(),
+        deleted: iter::once(name.into()).chain(deleted.map(super::versions::KeyHistory::read_key)).collect(),
         changed: entries.filter(|entry| before.get(&entry.key).as_ref() != Some(entry)).collect(),
     };
     let content = difference.to_bytes();
@@ -213,6 +250,7 @@ pub fn combine_backups(base: &Bytes, differential: &Bytes) -> Result<Vec<u8>, Ba
     for key in &difference.deleted {
         keys.remove(key);
     }
+    keys.store = store_of_backup(differential);
     let mut full = Vec::new();
     keys.encode(difference.revision).map_err(|what| (false, what))?.for_each(|piece| full.extend(piece));
     Ok(full)
@@ -220,7 +258,11 @@ pub fn combine_backups(base: &Bytes, differential: &Bytes) -> Result<Vec<u8>, Ba
 
 /// The keys of a full backup, to which later changes can be applied. They take about as much memory as in a store.
 #[derive(Debug, Default)]
-pub struct BackupKeyMap(BTreeMap<KeyBytes, KeyVersion>);
+pub struct BackupKeyMap {
+    /// The identity of the store, or 0.
+    store: u64,
+    keys: BTreeMap<KeyBytes, KeyVersion>,
+}
 
 impl BackupKeyMap {
     /// Returns the revision and the keys of a full backup.
@@ -242,22 +284,22 @@ impl BackupKeyMap {
             keys.insert(KeyBytes::from_slice(&key), KeyVersion::decode(&mut input)?);
         }
         input.finish()?;
-        Ok(Self(keys))
+        Ok(Self { store: store_of_backup(backup), keys })
     }
 
     /// Returns the number of keys.
     pub fn count(&self) -> usize {
-        self.0.len()
+        self.keys.len()
     }
 
     /// Returns the entry of a key.
     pub fn get(&self, key: &[u8]) -> Option<KeyEntry> {
-        self.0.get(key).map(|version| version.entry(key))
+        self.keys.get(key).map(|version| version.entry(key))
     }
 
     /// Returns the entries of all keys that are greater than `key`, in order.
     pub fn after(&self, key: &[u8]) -> impl Iterator<Item = KeyEntry> + use<'_> {
-        let greater = self.0.range::<[u8], _>((Bound::Excluded(key), Bound::Unbounded));
+        let greater = self.keys.range::<[u8], _>((Bound::Excluded(key), Bound::Unbounded));
         greater.map(|(key, version)| version.entry(key))
     }
 
@@ -268,18 +310,18 @@ impl BackupKeyMap {
             return Err(IMPOSSIBLE);
         }
         let origin = KeyOrigin { create_revision, count, lease };
-        self.0.insert(KeyBytes::from_slice(key), KeyVersion::new(mod_revision, origin, value));
+        self.keys.insert(KeyBytes::from_slice(key), KeyVersion::new(mod_revision, origin, value));
         Ok(())
     }
 
     /// Removes a key if it exists.
     pub fn remove(&mut self, key: &[u8]) {
-        self.0.remove(key);
+        self.keys.remove(key);
     }
 
     /// Returns the full backup of a store that has these keys at `revision`, in small pieces.
     pub fn encode(&self, revision: Revision) -> Result<impl Iterator<Item = Vec<u8>>, &'static str> {
-        if self.0.values().any(|version| version.mod_revision > revision) {
+        if self.keys.values().any(|version| version.mod_revision > revision) {
             return Err(IMPOSSIBLE);
         }
         let page = |backup: &mut BackupPages, entry| {
@@ -288,7 +330,7 @@ impl BackupKeyMap {
             page
         };
         // The head has the checksum of the pages. Encode them twice, because keeping them would double the memory.
-        let mut backup = BackupPages::new(revision, 0);
+        let mut backup = BackupPages::new(self.store, revision, 0);
         self.after(b"").for_each(|entry| drop(page(&mut backup, entry)));
         let mut end = Vec::new();
         backup.end(&mut end);
@@ -307,6 +349,8 @@ mod tests {
         StoreRefusal, WatchQuery,
     };
 
+    const IDENTITY: u64 = 0x1234_5678_9abc_def1;
+
     fn put(key: impl Into<Bytes>, value: &'static str) -> StoreCommand {
         StoreCommand::Put(Put::new(key.into(), value.into()))
     }
@@ -319,7 +363,7 @@ mod tests {
 
     fn backup(store: &Store) -> Bytes {
         let entries = read(store, KeyRange::all());
-        let mut backup = BackupPages::new(store.revision(), store.clock_lead());
+        let mut backup = BackupPages::new(IDENTITY, store.revision(), store.clock_lead());
         let mut pages = Vec::new();
         let length = backup.head().len();
         let (first, second) = entries.split_at(entries.len() / 2);
@@ -397,6 +441,10 @@ mod tests {
         let differential = Bytes::from(differential_backup(&base, &full).expect("backups"));
         assert_eq!(combine_backups(&base, &differential).as_deref(), Ok(&full[..]));
         assert!(matches!(combine_backups(&full, &differential), Err((true, _))));
+        assert_eq!(
+            [&full, &differential].map(|it| source_of_backup(it)),
+            [Some((IDENTITY, store.revision())); 2]
+        );
         for at in 0..differential.len() {
             let mut damaged = differential.to_vec();
             damaged[at] ^= 1;

@@ -94,7 +94,9 @@ pub const BATCHES_FROM: u16 = 7;
 type Refusable<T = CommandOutcome> = Result<T, StoreRefusal>;
 
 pub use audit::{AuditHead, AuditLines, write_json_text};
-pub use backup::{BackupKeyMap, BackupPages, RESTORED_BY, combine_backups, differential_backup};
+pub use backup::{
+    BackupKeyMap, BackupPages, RESTORED_BY, combine_backups, differential_backup, source_of_backup,
+};
 pub use callers::{CALLER_BYTES_MAX, CALLERS_FROM, Caller, LeaseOwners};
 pub use contenders::contender_key;
 pub use deadlines::Dating;

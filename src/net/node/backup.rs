@@ -23,7 +23,7 @@ use coterie_core::replica::{Machine, ReplicaEvent, SessionLimits, SnapshotStore}
 use coterie_core::state::SNAPSHOT_LAYOUT;
 use coterie_core::store::{
     BackupPages, CommandOutcome, Dating, KeyRange, OperationOutcome, ROLES_KEY, RangeQuery, ReadAt, Store,
-    StoreAnswer, StoreLimits, StoreQuery,
+    StoreAnswer, StoreLimits, StoreQuery, source_of_backup,
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -40,6 +40,8 @@ pub struct BackupWriter {
     path: PathBuf,
     part: PathBuf,
     file: File,
+    /// The identity of the store; `None` before the first answer.
+    store: Option<u64>,
     /// The pages so far; `None` before the first page.
     backup: Option<BackupPages>,
     clock_lead: i64,
@@ -69,11 +71,14 @@ impl BackupWriter {
         // Fetch the roles as a separate page, because a query for all keys omits them. Reading the roles requires
         // permission to read everything, so a restricted user cannot make an incomplete backup by accident.
         let next = KeyRange::One(Bytes::from_static(ROLES_KEY));
-        Ok(Self { path: path.to_owned(), part, file, backup: None, clock_lead, length: 0, next })
+        Ok(Self { path: path.to_owned(), part, file, store: None, backup: None, clock_lead, length: 0, next })
     }
 
     /// Returns the query for the next page.
     pub fn query(&self) -> StoreQuery {
+        if self.store.is_none() {
+            return StoreQuery::Identity;
+        }
         // All pages are read at the revision of the first page, so the backup is consistent even while clients write.
         let past = self.backup.as_ref().map_or(ReadAt::Now, |backup| ReadAt::At(backup.revision()));
         StoreQuery::Range(RangeQuery { past, limit: PAGE, ..RangeQuery::of(self.next.clone()) })
@@ -81,10 +86,18 @@ impl BackupWriter {
 
     /// Writes the answer to the last query as a page. Returns whether there are more pages.
     pub fn take(&mut self, answer: StoreAnswer) -> io::Result<bool> {
-        let CommandOutcome::Done(OperationOutcome::Range { entries, more, .. }) = answer.reply else {
-            return Err(io::ErrorKind::InvalidData.into());
+        let (store, entries, more) = match (self.store, answer.reply) {
+            (None, CommandOutcome::Identity(identity)) => {
+                self.store = Some(identity);
+                return Ok(true);
+            }
+            (Some(store), CommandOutcome::Done(OperationOutcome::Range { entries, more, .. })) => {
+                (store, entries, more)
+            }
+            _ => return Err(io::ErrorKind::InvalidData.into()),
         };
-        let backup = self.backup.get_or_insert_with(|| BackupPages::new(answer.revision, self.clock_lead));
+        let backup =
+            self.backup.get_or_insert_with(|| BackupPages::new(store, answer.revision, self.clock_lead));
         if self.length == 0 {
             // Leave room for the file header. `finish` writes it once the digest and the checksum are known.
             self.length = backup.head().len() as u64;
@@ -141,6 +154,8 @@ pub struct StoppedMember {
     /// Whether the directory records the quota that applies to its log entries. Earlier releases stored the
     /// quota only in snapshots.
     pub knows_quota: bool,
+    /// The store and the revision from which the directory was restored, or zeros.
+    pub origin: (u64, u64),
     store: Store,
 }
 
@@ -191,12 +206,24 @@ impl StoppedMember {
         if let Some(damage) = machine.damage().or(emptiness) {
             return Err(unusable(&format!("cannot be used: {damage}")).into());
         }
-        Ok(Self { name: identity.name, last, is_complete, knows_quota, store: machine.into_state() })
+        Ok(Self {
+            name: identity.name,
+            last,
+            is_complete,
+            knows_quota,
+            origin: directory.read_origin(),
+            store: machine.into_state(),
+        })
     }
 
     /// The revision of the store.
     pub const fn revision(&self) -> u64 {
         self.store.revision()
+    }
+
+    /// See [`Store::identity`].
+    pub const fn identity(&self) -> u64 {
+        self.store.identity()
     }
 
     /// Returns how a backup that is saved now dates its deadlines.
@@ -225,6 +252,8 @@ pub struct RestoreTarget {
     pub peers: BTreeMap<String, String>,
     /// The quota of the store, in bytes.
     pub quota: u64,
+    /// The first revision. By default, it is far above that of the backup.
+    pub start: Option<u64>,
 }
 
 /// A summary of a restored directory.
@@ -242,10 +271,10 @@ pub struct RestoredMember {
 /// The lower half is random. Each directory has its own votes and log, so even two restores with the same
 /// arguments need different ids.
 fn restored_id(backup: &[u8], member: &RestoreTarget) -> Result<NodeId, MemberFailure> {
-    // The fingerprint includes the quota and the peers. Members with different quotas would disagree about
-    // which writes to refuse, and members with different peers could form two clusters.
-    let settings =
-        member.peers.keys().fold(member.quota, |seed, name| xxh3_64_with_seed(name.as_bytes(), seed));
+    // The fingerprint includes the settings. Members with different quotas or first revisions would apply the log
+    // differently, and members with different peers could form two clusters.
+    let seed = member.quota ^ member.start.unwrap_or(0);
+    let settings = member.peers.keys().fold(seed, |seed, name| xxh3_64_with_seed(name.as_bytes(), seed));
     let fingerprint = xxh3_64_with_seed(backup, settings) >> 32;
     let random = random_bytes().map_err(MemberFailure::internal)?;
     // The lower half is at least 2, because the id 0 identifies a client in the handshake.
@@ -257,7 +286,7 @@ fn restored_id(backup: &[u8], member: &RestoreTarget) -> Result<NodeId, MemberFa
 /// as members with empty directories do.
 pub fn restore(file: &Path, member: &RestoreTarget) -> Result<RestoredMember, StartError> {
     let unreadable = |what: &dyn Display| ConfigError::new("file", format!("{}: {what}", file.display()));
-    let RestoreTarget { data_dir, cluster, name, peers, quota } = member;
+    let RestoreTarget { data_dir, cluster, name, peers, quota, start } = member;
     ensure(peers.is_empty() || peers.contains_key(name), "peers", format!("{name:?} is not among them"))?;
     // The directory must be empty. A restored member is a new member, but a leftover write-ahead log would
     // bring back the old member's id and entries. `lost+found` is allowed, because a fresh ext4 volume has it.
@@ -269,8 +298,9 @@ pub fn restore(file: &Path, member: &RestoreTarget) -> Result<RestoredMember, St
     // The caller may just have freed all keys of an archive.
     trim_memory();
     let backup = Bytes::from(fs::read(file).map_err(|error| unreadable(&error))?);
-    let store = Store::from_backup(&backup, *quota).map_err(|what| unreadable(&what))?;
+    let store = Store::from_backup_at(&backup, *quota, *start).map_err(|what| unreadable(&what))?;
     let id = restored_id(&backup, member)?;
+    let origin = source_of_backup(&backup).unwrap_or_default();
     drop(backup);
     let revision = store.revision();
     let (expired, expiring) = store.count_deadlines(super::clock::unix_time().as_millis() as u64);
@@ -307,6 +337,7 @@ pub fn restore(file: &Path, member: &RestoreTarget) -> Result<RestoredMember, St
     let without_id = |(name, address)| KnownMember { id: NodeId(0), name, address, life: 0 };
     let initial = peers.clone().into_iter().map(without_id);
     directory.write_restored(&MemberIdentity { members: initial.collect(), ..identity.clone() })?;
+    directory.write_origin(origin)?;
     directory.write_identity(&identity, VERSION)?;
     Ok(RestoredMember { revision, expired, expiring })
 }

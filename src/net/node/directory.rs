@@ -5,6 +5,7 @@
 //!   member          this member's identity and its peers' last addresses; checksummed, replaced atomically
 //!   member.json     the same as JSON, for people, `coterie doctor` and the Python layer; never read from Rust
 //!   restored        like `member`, with the peers given to a restore; read until the cluster is formed
+//!   origin          the store and the revision of the backup that was restored here, each checksummed
 //!   quota           the quota under which the log began, checksummed; earlier releases did not write it
 //!   cluster         the cluster's identity, checksummed, for handshakes before the log is applied
 //!   superseded      why the member must not start: an older cluster has its name, or a copy of this directory has run
@@ -69,6 +70,7 @@ const MAGIC: &[u8; 8] = b"coterimb";
 const IDENTITY: &str = "member";
 const RESTORED: &str = "restored";
 const QUOTA: &str = "quota";
+const ORIGIN: &str = "origin";
 const CLUSTER: &str = "cluster";
 const SUPERSEDED: &str = "superseded";
 
@@ -173,6 +175,20 @@ impl DataDirectory {
     /// Writes the cluster's identity durably.
     pub(super) fn write_cluster_identity(&self, identity: u64) -> StorageResult<()> {
         self.replace(CLUSTER, &with_checksum(&identity.to_le_bytes()))
+    }
+
+    /// Reads the store and the revision from which this directory was restored. Returns zeros if they are unknown.
+    pub(super) fn read_origin(&self) -> (u64, u64) {
+        let decode = |bytes: &[u8]| {
+            let (store, revision) = bytes.split_at(bytes.len() / 2);
+            Ok((decode_number(store)?, decode_number(revision)?))
+        };
+        self.read(ORIGIN, decode).ok().flatten().unwrap_or_default()
+    }
+
+    /// Writes both durably, for [`DataDirectory::read_origin`].
+    pub(super) fn write_origin(&self, (store, revision): (u64, u64)) -> StorageResult<()> {
+        self.replace(ORIGIN, &[store, revision].map(|it| with_checksum(&it.to_le_bytes())).concat())
     }
 
     /// Durably records why the member must not start again.

@@ -125,6 +125,7 @@ impl Driver {
             "id": own.0,
             "name": config.name,
             "start": self.identity.life,
+            "origin": self.directory.read_origin(),
             "process": std::process::id(),
             "time": time,
             "clock_skew": self.clock_skew(),

@@ -484,25 +484,16 @@ def test_a_fresh_volume_is_an_empty_directory(planted: Planted, tmp_path: Path) 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_archive", [True, False])
-def test_a_second_restore_is_warned_of_the_same_tokens_and_can_go_above_them(
-    planted: Planted, tmp_path: Path, capsys: pytest.CaptureFixture[str], is_archive: bool
-) -> None:
+def test_a_second_restore_has_higher_tokens(planted: Planted, tmp_path: Path, is_archive: bool) -> None:
     source = planted.directory if is_archive else tmp_path / "backup"
     (tmp_path / "backup").write_bytes(min(planted.directory.glob("full-*")).read_bytes())
 
-    def token_after(name: str, *options: str) -> int:
-        with restored(source, tmp_path / name, *options) as member, member.lock("door") as lock:
+    def token_after(name: str) -> int:
+        with restored(source, tmp_path / name) as member, member.lock("door") as lock:
             assert read_backup((tmp_path / "backup").read_bytes())[1][b"n"].value == member.kv["n"]
             return lock.token
 
-    first = token_after("first")
-    assert main(["restore", str(source), "--data-dir", str(tmp_path / "peer"), "--name", "peer"]) == 0
-    assert capsys.readouterr().err == ""
-    assert token_after("second") == first
-    warning = capsys.readouterr().err
-    assert "the same fencing tokens" in warning
-    assert token_after("third", *warning.split()[-2:]) > first + 10**11
-    assert capsys.readouterr().err == ""
+    assert token_after("first") < token_after("second") < token_after("third")
 
 
 @pytest.mark.slow
