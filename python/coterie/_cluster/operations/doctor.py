@@ -20,18 +20,12 @@ _WARNED_DAYS = 30
 _SPARE = 4
 # A limit counts as nearly reached once usage exceeds this fraction of it.
 _NEARLY = 0.8
-# The first format in which a full store recovers by itself.
-_RECOVERS_FROM = 8
 # A disk counts as slow if several syncs in a row take `_SLOW_SYNC` seconds each, and as hanging if one sync takes
 # `_HANGING_SYNC` seconds.
 _SLOW_SYNC = 0.2
 _HANGING_SYNC = 2.0
 # Seconds by which a clock may differ from the others.
 _SKEW = 1.0
-# The first store format in which no single clock moves deadlines. See `AGREED_TIME_FROM` in `src/core/state.rs`.
-_AGREED_TIME_FROM = 9
-# The first store format in which the quota can change. See `LOGGED_QUOTA_FROM` in `src/core/state.rs`.
-_LOGGED_QUOTA_FROM = 5
 # The settings that must be equal on all members, and the risk if they differ.
 _SHARED_SETTINGS: dict[Literal["quota", "read_lease"], str] = {
     "quota": "their stores diverge when one is full",
@@ -210,8 +204,7 @@ def _refusals(facts: Facts) -> Iterator[Finding]:
         (report["name"], names[peer["id"]]): peer["trouble"]
         for report in facts.reports
         for peer in report["peers"]
-        # Members of 0.5 and 0.6 report only that some peer refuses them.
-        if peer["id"] in names and peer["trouble"] and peer.get("is_refused", report.get("refusal"))
+        if peer["id"] in names and peer["trouble"] and peer["is_refused"]
     }
     # Blame the member that is involved in the most refused connections.
     for name, _ in Counter(name for pair in pairs for name in pair).most_common(1):
@@ -337,27 +330,6 @@ def _late(facts: Facts) -> Iterator[Finding]:
             )
 
 
-def _pinned_quota(facts: Facts) -> Iterator[Finding]:
-    """Members whose --format-version blocks a new quota, although all members were started with that quota."""
-    for report in _pinned(facts):
-        yield Finding(
-            "different settings",
-            report["name"],
-            f"all members have --quota {report['quota_setting']}, but the cluster's quota stays {report['quota']} while "
-            f"{report['name']} has --format-version {report['format']}. Remove that option, once you no longer need to go back to "
-            "the earlier release",
-            f"coterie member {quote(report['name'])} …  # restart it without --format-version",
-        )
-
-
-def _pinned(facts: Facts) -> list[Report]:
-    # Reports from earlier releases lack `quota_setting`. They contain only the effective quota.
-    wanted = {report.get("quota_setting") for report in facts.reports}
-    if len(wanted) > 1 or None in wanted:
-        return []
-    return [it for it in facts.reports if it["format"] < _LOGGED_QUOTA_FROM and it["quota"] not in wanted]
-
-
 def _store(facts: Facts) -> Iterator[Finding]:
     if facts.store is None:
         return
@@ -365,22 +337,14 @@ def _store(facts: Facts) -> Iterator[Finding]:
     alarm = facts.store.alarm
     quota = min((report["quota"] for report in facts.reports), default=None)
     usage = f"the store has {size:,} " + (f"of the {quota:,} bytes of its quota" if quota else "bytes")
-    recovers = all(report["semantics"] >= _RECOVERS_FROM for report in facts.reports)
     if alarm and quota and size <= _NEARLY * quota:
-        if recovers:
-            return
-        text = (
-            f"{usage}, so it has room. But it was full, and refuses writes that add data until it is disarmed"
-        )
-        command = 'python -c "import coterie; coterie.connect(URL).disarm()"'
-        yield Finding("store full", None, text, command)
-    elif is_full(size, quota, alarm=alarm):
+        return  # it has room, and is about to accept writes again
+    if is_full(size, quota, alarm=alarm):
         yield Finding(
             "store full",
             None,
             f"{usage}, and is full: it refuses writes that add data. Raise the quota, or delete keys. "
-            "A full store discards its history, also for an archive that has not caught up"
-            + ("" if recovers else ". After either, call client.compact() and client.disarm()"),
+            "A full store discards its history, also for an archive that has not caught up",
             f"coterie member NAME … --quota {2 * max(size, quota or 0)}  # restart the members one by one, if they have that much memory",
         )
     elif quota and size > _NEARLY * quota:
@@ -446,9 +410,7 @@ def _clocks(facts: Facts) -> Iterator[Finding]:
 
 def _describe_expiry(report: Report) -> str:
     """Return what a member's wrong clock means for expiring keys."""
-    if report["semantics"] < _AGREED_TIME_FROM:
-        return f"Below format {_AGREED_TIME_FROM}, keys expire early if this member leads"
-    if report.get("clock_skew") is None:
+    if report["clock_skew"] is None:
         return (
             "The cluster's time is unknown, because no majority of its clocks agrees, so keys may expire late"
         )
@@ -457,13 +419,13 @@ def _describe_expiry(report: Report) -> str:
 
 def _settings(facts: Facts) -> Iterator[Finding]:
     """Members whose --quota differs from the cluster's, or whose shared settings differ from those of most members."""
-    for report in () if _pinned(facts) else facts.reports:
-        if (wanted := report.get("quota_setting")) not in (None, report["quota"]):
+    for report in facts.reports:
+        if (wanted := report["quota_setting"]) not in (None, report["quota"]):
             yield Finding(
                 "different settings",
                 report["name"],
-                f"{report['name']} has --quota {wanted}, and the cluster's quota is {report['quota']}. The leader's option applies once "
-                "all members use format 5. Give all members the same value, or the quota changes with the leader",
+                f"{report['name']} has --quota {wanted}, and the cluster's quota is {report['quota']}. The leader's option applies. "
+                "Give all members the same value, or the quota changes with the leader",
                 f"coterie member {quote(report['name'])} … --quota {report['quota']}  # or restart the others with --quota {wanted}",
             )
     for setting, risk in _SHARED_SETTINGS.items():
@@ -553,11 +515,11 @@ def _certificates(facts: Facts) -> Iterator[Finding]:
         recheck = f"coterie doctor URL  # again, after you have corrected the file of {_in_comment(name)}"
         if trouble := report["certificate_trouble"]:
             text = f"{name} cannot use the files of its certificate ({trouble}). It keeps running for now, but would not start again"
-            is_of_authority = report.get("is_authority_unusable")  # members up to 0.6 do not report it
+            is_of_authority = report["is_authority_unusable"]
             if is_of_authority:
                 text += ", and ignores all changes in that file, revocations too"
-            yield Finding("certificate unusable", name, text, _RENEW if is_of_authority is False else recheck)
-        if trouble := report.get("secret_trouble"):  # members of 0.3 do not report it
+            yield Finding("certificate unusable", name, text, recheck if is_of_authority else _RENEW)
+        if trouble := report["secret_trouble"]:
             text = f"{name} cannot use the file of its secret ({trouble}). It keeps the earlier one, but would not start again"
             yield Finding("secret unusable", name, text, recheck)
 
@@ -599,7 +561,6 @@ _RULES: tuple[Callable[[Facts], Iterator[Finding]], ...] = (
     _cut_off,
     _one_way,
     _slow_disk,
-    _pinned_quota,
     _store,
     _disk,
     _files,

@@ -85,7 +85,7 @@ class Overview:
         self._known = facts if facts.members else self._known
         now = time.monotonic()
         totals = {}
-        for report in (report for report in facts.reports if "latency" in report):
+        for report in facts.reports:
             read = report["latency"]["read"]
             write = report["latency"]["write"]
             totals[report["id"], report["start"]] = sum(read["counts"]), sum(write["counts"]), write["sum"]
