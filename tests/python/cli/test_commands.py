@@ -339,6 +339,7 @@ def test_a_restore_reads_the_variables_of_the_member(
         assert restored.kv.get("color", timeout=TIMEOUT) == b"red" * 1000
     monkeypatch.setenv("COTERIE_PEERS", "b=127.0.0.1:1,c=127.0.0.1:2")
     monkeypatch.setenv("COTERIE_QUOTA", "4000")
+    (tmp_path / ".restores").unlink()  # or a second restore would need --above
     with contextlib.redirect_stderr(io.StringIO()) as warnings:
         printed = run("restore", backup, "--name", "c", "--data-dir", str(tmp_path / "c"))
     assert "start the member 'c'" in printed

@@ -217,7 +217,7 @@ impl Driver {
         let text = format!("{name} ({address}) belongs to a cluster that does not include this member");
         self.network.log.once(LogLevel::Error, text);
         let own = &self.config.name;
-        let directory = self.directory.path.display();
+        let directory = crate::system::shell_word(&self.directory.path);
         // The peer's cluster is older if it lists this member's name but this cluster does not list the peer's.
         // This can happen because, before forming a cluster, a member checks only the peers in its settings.
         let is_older = members.iter().any(|known| known.name == *own)

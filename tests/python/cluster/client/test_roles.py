@@ -161,7 +161,7 @@ def test_a_mirror_follows_changes_of_the_rights(admin: Client, ann: Client) -> N
         assert set(mirror) == expected
     # Also a watch that was not connected at that moment.
     start = admin.status().revision + 1
-    admin.roles.disable()
+    admin.roles.revoke("ann", read="bob/")
     with pytest.raises(coterie.CompactedError), ann.watch(start_revision=start) as watch:
         watch.next_batch(TIMEOUT)
 

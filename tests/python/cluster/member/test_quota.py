@@ -190,8 +190,8 @@ def test_a_directory_of_an_earlier_release_is_read_under_the_quota_that_is_given
     assert main([*backup, "--quota", str(LARGE)]) != 0
     assert "has recorded its quota" in capsys.readouterr().err
     (tmp_path / "a" / "quota").unlink()  # earlier releases did not write it
-    assert main(backup) == 0
-    assert "2 GiB is assumed" in capsys.readouterr().out
+    assert main(backup) == 1
+    assert "add --quota" in capsys.readouterr().err
     assert main([*backup, "--quota", str(SMALL)]) == 0
     for directory, quota in [
         (restored(tmp_path, tmp_path / "backup"), None),

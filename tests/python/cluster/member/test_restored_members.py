@@ -36,6 +36,8 @@ class Restores:
 
     def restore(self, names: str, *options: str) -> None:
         peers = ",".join(f"{name}={address}" for name, address in self.peers.items())
+        # As with another copy of the backup. Otherwise the command would refuse a repetition.
+        (self.directory / ".restores").unlink(missing_ok=True)
         for name in names:
             shutil.rmtree(self.directory / name, ignore_errors=True)
             words = ["--data-dir", str(self.directory / name), "--name", name, "--peers", peers, *options]
@@ -195,7 +197,7 @@ def test_the_doctors_advice_saves_the_writes_of_an_old_member_that_returns(
     assert restores.ask("backup", "a", str(file)) == 1
     assert "another cluster answers" in capsys.readouterr().err
     assert not file.exists()
-    assert restores.ask("backup", "abc", str(file)) == 0
+    assert restores.ask("backup", "abc", str(restores.directory / "current")) == 0
     returned.close()
     values = {"DIRECTORY": str(restores.directory / "a"), "FILE": str(file)}
     assert main([values.get(word, word) for word in finding["command"].partition("#")[0].split()[1:]]) == 0

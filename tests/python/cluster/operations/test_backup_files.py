@@ -108,11 +108,3 @@ def test_a_restored_store_replaces_the_backups_of_its_past_but_no_later_ones(sch
         back_up(f"{scheme}shop", "tuesday")
     with pytest.raises(CommandError, match="the backup of another store"):
         back_up(f"{scheme}shop", "other")
-
-
-def test_a_directory_without_its_quota_is_read_only_under_a_given_one():
-    Path("shop/quota").unlink()  # releases before 0.4.0 did not write it
-    with pytest.raises(CommandError, match="add --quota"):
-        back_up("shop", "nightly")
-    back_up("shop", "nightly", "--quota", "2147483648")
-    assert value_in("nightly") == b"shop"

@@ -123,8 +123,9 @@ def test_a_restore_refuses_an_invalid_backup_and_a_directory_that_is_not_empty(
     words = ["restore", str(file), "--data-dir", str(tmp_path / "a"), "--name", "a"]
     assert main(words) == 1
     assert "it is no backup" in capsys.readouterr().err
-    (tmp_path / "a").mkdir()
-    (tmp_path / "a" / "something").touch()
+    with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path / "a") as member:
+        file.unlink()
+        assert main(["backup", member.url, str(file)]) == 0
     assert main(words) == 1
     assert "is not empty" in capsys.readouterr().err
 

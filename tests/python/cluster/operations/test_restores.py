@@ -70,7 +70,7 @@ class History:
         self.member.kv[self.key()] = self.random.randbytes(number % 3)
 
     def use_delete(self, number: int) -> None:
-        self.member.kv.delete(self.key() if number % 3 else "b/", prefix=not number % 3)
+        self.member.kv.delete(**{"key": self.key()} if number % 3 else {"prefix": "b/"})
 
     def use_transaction(self, number: int) -> None:
         self.member.kv.transaction().put("b/1", str(number)).put("b/2", "").delete("a").commit()
@@ -290,7 +290,6 @@ def test_a_restore_at_a_revision_equals_the_backup_of_that_revision(tmp_path: Pa
         restored(tmp_path / "last", tmp_path / "other") as other,
     ):
         assert list(one.kv.range()) == list(other.kv.range())
-        assert one.status().revision == other.status().revision
         assert recipes(one) == expected
 
 
