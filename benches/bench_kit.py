@@ -6,8 +6,9 @@
   of PySyncObj on three processes (which does not sync its disk). All clusters have three processes on
   loopback. The `limit` is a put whose key this process watches, because a shared object must receive all
   changes.
-- read: looking up a number, a list and a nested dict in a shared dict, which returns copies, compared with a
-  dict and PySyncObj's `ReplDict`, which do not.
+- read: looking up a number, a list and a nested dict in a shared dict with `linearizable=False`, which returns
+  copies, compared with a dict and PySyncObj's `ReplDict`, which do not. Then the same number with the default,
+  linearizable reads, on `local:` and on three members, compared with a local read and with `kv.get`.
 - queue: `put`, and taking and finishing items in 1 and 16 processes, compared with a Redis stream with a
   consumer group and `appendfsync always`. One member gives the same durability as that Redis; three members
   survive the loss of a machine. Both sides wait for the disk twice per item. The `limit` is those two
@@ -194,7 +195,7 @@ def reads(seconds: float, rounds: int) -> None:
         return 10_000 * rate(lambda: timer.timeit(10_000), seconds)
 
     with coterie.connect("memory:") as client:
-        shared = client.object("values", dict)
+        shared = client.object("values", dict, linearizable=False)
         other = ReplDict()
         shared.update(values)
         other.rawData().update(values)
@@ -202,6 +203,30 @@ def reads(seconds: float, rounds: int) -> None:
             mappings = {"dict": values, "PySyncObj": other, "shared dict": shared}
             runs: Contest = {name: functools.partial(look_up, each, key) for name, each in mappings.items()}
             contest(f"reading a {key} value", runs, rounds)
+    with tempfile.TemporaryDirectory() as directory, coterie.connect(f"local:{directory}") as client:
+        linearizable_reads("local:", client, seconds, rounds)
+    with coterie.Cluster(3, processes=True) as cluster, cluster.connect() as client:
+        linearizable_reads("three members", client, seconds, rounds)
+
+
+def linearizable_reads(store: str, client: coterie.client.Client, seconds: float, rounds: int) -> None:
+    """Compare linearizable reads, of a short and of a long log of calls, with local reads."""
+    local = client.object("short", dict[str, int], linearizable=False)
+    short, long = client.object("short", dict[str, int]), client.object("long", dict[str, int])
+    short["number"] = 1
+    for number in range(200):
+        long["number"] = number
+    client.kv.put("number", "1")
+    timer = timeit.Timer("local['number']", globals={"local": local})
+    runs: Contest = {
+        "kv.get": lambda: rate(lambda: client.kv.get("number"), seconds),
+        "local read": lambda: 10_000 * rate(lambda: timer.timeit(10_000), seconds),
+        "linearizable read": lambda: rate(lambda: short["number"], seconds),
+        "the same after 200 calls": lambda: rate(lambda: long["number"], seconds),
+    }
+    rates = contest(f"reading a number, {store}", runs, rounds, with_costs=True)
+    publish(f"read a shared dict, {store}", rates, "kv.get", "linearizable read")
+    publish(f"read a shared dict with linearizable=False, {store}", rates, "kv.get", "local read")
 
 
 class Stream:

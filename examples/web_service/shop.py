@@ -82,4 +82,4 @@ async def place_order(order: str, article: str):
 
 @app.get("/charges")
 async def charges():
-    return {"shipping": SHIPPING, "charges": app.state.ledger.charges}
+    return {"shipping": SHIPPING, "charges": await app.state.ledger.charges}

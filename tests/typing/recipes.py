@@ -30,6 +30,7 @@ def objects() -> None:
         assert_type(visits.value, int)
         assert_type(visits > 1, bool)
         assert_type(visits == 1, bool)
+    assert_type(client.counter("visits", linearizable=False).value, int)
 
 
 @client.cached("rates", ttl=60)
@@ -82,8 +83,9 @@ async def main(client: aio.Client) -> None:
     assert_type(await rate("usd"), float)
     assert_type(await rate.delete(), None)
     assert_type(await (await client.counter("visits")).add(), int)
+    assert_type(await (await client.counter("visits")).value, int)
     async with await client.object("prices", dict[str, int]) as prices:
         await prices.update(tea=3)
-        assert prices["tea"] > len(prices)
+        assert await prices.get("tea") > len(await prices.synced())
     bank: aio.SharedObject = await client.object("bank", Bank)
     await bank.pay(1)

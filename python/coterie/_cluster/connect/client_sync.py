@@ -9,7 +9,7 @@ import os
 import weakref
 from collections.abc import Callable, Iterable
 from operator import methodcaller
-from typing import Any, Literal, ParamSpec, Self, TypeVar, cast
+from typing import Any, Literal, ParamSpec, Self, TypeVar, cast, overload
 
 from coterie._base import simulated
 from coterie._base.exports import public
@@ -42,7 +42,12 @@ from coterie._cluster.recipes.followers_sync import Follower, Source, flush_all
 from coterie._cluster.recipes.mirror_views import MirrorView
 from coterie._cluster.recipes.mirrors_sync import Mirror
 from coterie._cluster.recipes.objects.calls_sync import ObjectFollower
-from coterie._cluster.recipes.objects.objects_sync import SharedCounter, open_object, shared_object
+from coterie._cluster.recipes.objects.objects_sync import (
+    SharedCounter,
+    check_flags,
+    open_object,
+    shared_object,
+)
 from coterie._cluster.recipes.objects.replicas import Replica
 from coterie._cluster.recipes.queues.consumers_sync import QueueConsumer, Siblings
 from coterie._cluster.recipes.queues.queues_sync import WorkQueue, queue_of
@@ -438,11 +443,12 @@ class Client(BaseClient):
         name: str,
         factory: type[_T] | Callable[[], _T],
         *,
-        linearizable: bool = False,
+        linearizable: bool = True,
         codec: Literal["pickle", "json"] = "pickle",
         version: int = 0,
         migrate: Callable[[Any, int], builtins.object] | None = None,
         replay: bool = False,
+        check_methods: bool = True,
     ) -> Shared[_T]:
         """Open an object that several processes share, such as a dict or an instance of your own class.
 
@@ -454,9 +460,9 @@ class Client(BaseClient):
             A class or a function that returns the initial object. The first change stores that initial state,
             so changing `factory` later does not reset the object.
         linearizable
-            Whether reads see all changes that any process has completed. If true, each read asks the cluster for the
-            latest calls. Such a read writes nothing, so it also works in a full store. By default, each process reads
-            its own copy, which contains at least that process's changes.
+            Whether reads see all changes that any process has completed. Each read then asks the cluster, so it raises
+            during an outage, and is awaited in an event loop. It writes nothing, so it also works in a full store. With
+            False, each process reads its own copy, which contains at least that process's changes.
         codec
             The format of stored calls and snapshots, which must be the same in all processes. ``"json"``
             allows only plain data (numbers, strings, bytes, lists, tuples, sets, dicts, and the object's own
@@ -473,6 +479,10 @@ class Client(BaseClient):
             process runs those calls with its own code, which may change their effect. The process skips calls that it
             cannot read or whose method no longer exists. It does not run calls of a later `version`, or calls of your
             methods that would have to run before `migrate`.
+        check_methods
+            Whether a changing method raises `ConfigError` if its own code names a clock or a source of random values,
+            such as `time.time`, `uuid.uuid4` or `random.choice`, or if it changes a container of its class. Pass False
+            if these never affect the object, as when a method only logs the time.
 
         Returns
         -------
@@ -499,18 +509,27 @@ class Client(BaseClient):
         - Global instances of a library's classes, unless the variable's name is uppercase.
         - Anything that is looked up by a computed name or through `importlib`.
         """
-        replica = functools.partial(Replica, text("name", name), factory, codec, version, migrate)
         modes = {"linearizable": linearizable, "replay": replay}
-        opener = methodcaller("object", name, factory, codec=codec, version=version, migrate=migrate, **modes)
+        check_flags(**modes, check_methods=check_methods)
+        # Leave out the default, so that release 0.9.0 can use a pickle of the object.
+        checks = {} if check_methods else {"check_methods": False}
+        replica = functools.partial(Replica, text("name", name), factory, codec, version, migrate, **checks)
+        opener = methodcaller(
+            "object", name, factory, codec=codec, version=version, migrate=migrate, **modes, **checks
+        )
         shared = open_object(Source(self, opener, os.urandom(16)), replica, **modes)
         return cast("Shared[_T]", shared)
 
-    def counter(self, name: str) -> SharedCounter:
+    @overload
+    def counter(self, name: str, *, linearizable: Literal[True] = True) -> SharedCounter: ...
+    @overload
+    def counter(self, name: str, *, linearizable: bool) -> Shared[SharedCounter]: ...
+    def counter(self, name: str, *, linearizable: bool = True) -> Any:
         """Open an integer that several processes share.
 
         `add` increases the counter and returns the total, and `value` reads it. A counter is a shared object,
-        so hundreds of clients can add at once without retries. `value` reads the local copy, which can be a few
-        milliseconds behind, and ``add(0)`` asks the cluster. See "Counters" in :doc:`/objects`.
+        so hundreds of clients can add at once without retries. `linearizable` is as for `object`.
+        See "Counters" in :doc:`/objects`.
 
         Examples
         --------
@@ -521,11 +540,12 @@ class Client(BaseClient):
         ...     print(visits.add(), visits.value)
         3 3
         """
+        check_flags(linearizable=linearizable)
         follower = self._counters.get(text("name", name))
         if follower is None or not follower.is_current():
             follower = ObjectFollower(self._context(), "counter", Replica(name, Tally))
             self._counters[name] = follower.open()
-        return cast("SharedCounter", shared_object(follower, Source(self, methodcaller("counter", name))))
+        return shared_object(follower, Source(self, methodcaller("counter", name)), linearizable=linearizable)
 
     def lease(self, ttl: float = 10.0, *, outlasts_outages: bool = False) -> KeyLease:
         """Return a lease, which sets keys that are deleted when this process exits.

@@ -139,8 +139,8 @@ class LocalCopy(Uncopied):
             raise self.failure.with_traceback(None)
 
     def keep(self, owner: object = None) -> None:
-        """Keep this copy, or the object that owns it, alive for a moment, even if nothing refers to it."""
-        if self.failure is None and self.watch is not None:
+        """If this copy `lingers`, keep it or its owner alive for a moment, even if nothing refers to it."""
+        if self.lingers and self.failure is None and self.watch is not None:
             self.linger.extend(self if owner is None else owner)
 
     def stop(self, name: str) -> None:

@@ -103,9 +103,9 @@ def test_a_generator_runs_to_its_end_within_the_call(client):
     assert (next(basket.drain()), basket.items) == (1, [])
 
 
-def test_a_with_block_warns_that_it_skips_the_exit_of_the_class(client, caplog):
-    with client.object("basket", Basket):
-        assert "does not call the `__exit__` of Basket" in caplog.text
+def test_a_with_block_that_would_skip_the_exit_of_the_class_is_refused(client):
+    with pytest.raises(TypeError, match="not call the `__exit__` of Basket"), client.object("basket", Basket):
+        pass
     assert client.object("basket", Basket).items == [2, 1]
 
 
@@ -140,16 +140,25 @@ def test_the_exception_of_a_read_has_a_copy_of_the_state(client, arguments):
     assert basket.items == [2, 1]
 
 
-def test_a_change_of_a_class_attribute_is_reported_once(client, release, caplog):
+def test_a_change_of_a_class_attribute_is_refused(client, release):
     app = release("""
         class Log:
-            lines = []
+            lines, levels = [], {"info": 1}
             def add(self, line): self.lines.append(line)
+            def relay(self, line): self.add(line)
+            def level(self, name): return self.levels[name]
+            def start(self): self.lines = []
     """)
     log = client.object("log", app.Log)
-    log.add("one")
-    log.add("two")
-    assert caplog.text.count("class attribute 'lines', which is not stored") == 1
+    with pytest.raises(coterie.ConfigError, match="class attribute 'lines', which is not stored"):
+        log.add("one")
+    assert (app.Log.lines, log.level("info")) == ([], 1)
+    with pytest.raises(coterie.ConfigError, match="class attribute 'lines', which is not stored"):
+        log.relay("two")
+    client.object("cache", app.Log, check_methods=False).add("three")
+    log.start()
+    log.add("four")
+    assert log.lines == ["four"]
 
 
 COUNTER = """

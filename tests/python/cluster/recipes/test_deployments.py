@@ -1180,7 +1180,8 @@ def test_asking_for_a_counter_again_reuses_its_copy_and_sees_all_changes(connect
 
 def test_remembered_reads_follow_changes_and_stay_copies(connect: Connect) -> None:
     client = connect()
-    things, account = client.object("things", dict), client.object("account", release())
+    things = client.object("things", dict, linearizable=False)
+    account = client.object("account", release(), linearizable=False)
     for number in range(3):
         values = {"plain": number, "flat": [number], "deep": {"a": [number]}, "other": [bytearray(number)]}
         things.update(values)
@@ -1188,9 +1189,9 @@ def test_remembered_reads_follow_changes_and_stay_copies(connect: Connect) -> No
         for _ in range(2):
             assert {key: things[key] for key in values} == values
             assert (things.get("plain"), things.get("none", 7), account.balance) == (number, 7, 999 - number)
-            things["flat"].clear()
-            things["deep"]["a"].clear()
-            things["other"][0].append(1)
+            list.clear(things["flat"])  # unlike the value's own method, this does not raise
+            list.clear(things["deep"]["a"])
+            bytearray.append(things["other"][0], 1)
 
 
 def test_a_copy_shares_nothing_that_can_change_and_keeps_what_its_parts_share() -> None:

@@ -135,11 +135,10 @@ class Run:
         )
         process, addresses = self.random.choice(self.processes), {each.address for each in self.processes}
         assert sorted(await process.jobs.failures()) == sorted(self.failures)
-        assert (await process.client.counter("hits")).value == self.sum
+        assert await (await process.client.counter("hits")).value == self.sum
         await self.until("a mirror differs", lambda: process.mirror.copy() == self.keys)
         await self.until("a service differs", lambda: set(process.service) == addresses)
-        await self.until("a copy lacks calls", lambda: len(process.ledger.entries) >= len(self.entries))
-        assert process.ledger.entries == self.entries, "the effect of a call has changed"
+        assert await process.ledger.entries == self.entries, "the effect of a call has changed"
 
     def is_alive(self, record: bytes) -> bool:
         consumers = self.member.kv.range("coterie/queue/jobs/live/consumer/")
@@ -239,7 +238,7 @@ class Run:
         )
         with contextlib.suppress(ValueError):
             await process.ledger.book(number := next(self.numbers))
-        self.entries += [entry] * (entry in process.ledger.entries or not is_cancelled) + [
+        self.entries += [entry] * (entry in await process.ledger.entries or not is_cancelled) + [
             (number, process.release)
         ]
 

@@ -75,7 +75,7 @@ def test_the_same_calls_work_in_asyncio(name: str) -> None:
 
             await asyncio.gather(jobs.put("x"), jobs.put("y"))
             assert sorted(await asyncio.gather(work(1), work(2))) == [b"x", b"y"]
-            assert hits.value == 3
+            assert await hits.value == 3
             with pytest.raises(queue.Empty):
                 await jobs.get(timeout=0.01)
             with pytest.raises(coterie.LockTimeoutError):

@@ -33,6 +33,8 @@ from coterie.exceptions import (
 # Seconds by which this process delays its snapshot when it applies another process's call and gets an
 # exception. The call may have succeeded in the calling process, so that process should store the snapshot.
 _DOUBT = 0.5
+# A read lists a log of up to this many keys, which takes less time than a second request.
+_LISTED_MAX = 32
 
 
 class ObjectFollower(ObjectCopy, Follower):
@@ -103,7 +105,20 @@ class ObjectFollower(ObjectCopy, Follower):
         """Wait until the copy contains all changes that were completed before."""
         check_not_applying()
         self._check_running()
-        await self._catch_up(self.log.latest_change(await self.kv.range(self.prefix, keys_only=True)))
+        if self.log.keys.is_counter and (entry := await self.kv.entry(self.log.keys.changed)) is not None:
+            await self._catch_up(entry.mod_revision)
+        elif self.log.known_keys() <= _LISTED_MAX or not await self._has_all_calls():
+            await self._catch_up(self.log.latest_change(await self.kv.range(self.prefix, keys_only=True)))
+
+    async def _has_all_calls(self) -> bool:
+        """Return whether the copy is sure to be current, without listing the log."""
+        _, _, count, revision = await self.core.range(
+            self.prefix, None, True, 0, False, False, True, None, self.timeout
+        )
+        if self._is_complete(revision):
+            return True
+        last = await self.kv.range(self.prefix, limit=2, descending=True, keys_only=True)
+        return self._is_complete(revision, count, last)
 
     async def _catch_up(self, revision: int) -> None:
         if self.log.position.behind:
@@ -114,7 +129,8 @@ class ObjectFollower(ObjectCopy, Follower):
     async def _wait_for_revision(self, revision: int) -> None:
         """Wait until the copy contains all calls up to `revision`, which must be a revision that changed the log."""
         with self.changed:
-            await self.wait_until(lambda: self.log.position.has_reached(revision), self.log.patience())
+            if not self.log.position.has_reached(revision):
+                await self.wait_until(lambda: self.log.position.has_reached(revision), self.log.patience())
             self._check_running()
             if self.log.position.has_reached(revision):
                 return
@@ -128,6 +144,7 @@ class ObjectFollower(ObjectCopy, Follower):
         check_not_applying()
         self._check_running()
         self.keep()
+        self.replica.check_change(method)
         command = self.replica.calls.encode(method, args, named)
         reply: Reply[Answer] = Reply()
         with self.changed:

@@ -34,6 +34,8 @@ from coterie.exceptions import (
 # Seconds by which this process delays its snapshot when it applies another process's call and gets an
 # exception. The call may have succeeded in the calling process, so that process should store the snapshot.
 _DOUBT = 0.5
+# A read lists a log of up to this many keys, which takes less time than a second request.
+_LISTED_MAX = 32
 
 
 class ObjectFollower(ObjectCopy, Follower):
@@ -104,7 +106,20 @@ class ObjectFollower(ObjectCopy, Follower):
         """Wait until the copy contains all changes that were completed before."""
         check_not_applying()
         self._check_running()
-        self._catch_up(self.log.latest_change(self.kv.range(self.prefix, keys_only=True)))
+        if self.log.keys.is_counter and (entry := self.kv.entry(self.log.keys.changed)) is not None:
+            self._catch_up(entry.mod_revision)
+        elif self.log.known_keys() <= _LISTED_MAX or not self._has_all_calls():
+            self._catch_up(self.log.latest_change(self.kv.range(self.prefix, keys_only=True)))
+
+    def _has_all_calls(self) -> bool:
+        """Return whether the copy is sure to be current, without listing the log."""
+        _, _, count, revision = self.core.range(
+            self.prefix, None, True, 0, False, False, True, None, self.timeout
+        )
+        if self._is_complete(revision):
+            return True
+        last = self.kv.range(self.prefix, limit=2, descending=True, keys_only=True)
+        return self._is_complete(revision, count, last)
 
     def _catch_up(self, revision: int) -> None:
         if self.log.position.behind:
@@ -115,7 +130,8 @@ class ObjectFollower(ObjectCopy, Follower):
     def _wait_for_revision(self, revision: int) -> None:
         """Wait until the copy contains all calls up to `revision`, which must be a revision that changed the log."""
         with self.changed:
-            self.wait_until(lambda: self.log.position.has_reached(revision), self.log.patience())
+            if not self.log.position.has_reached(revision):
+                self.wait_until(lambda: self.log.position.has_reached(revision), self.log.patience())
             self._check_running()
             if self.log.position.has_reached(revision):
                 return
@@ -129,6 +145,7 @@ class ObjectFollower(ObjectCopy, Follower):
         check_not_applying()
         self._check_running()
         self.keep()
+        self.replica.check_change(method)
         command = self.replica.calls.encode(method, args, named)
         reply: Reply[Answer] = Reply()
         with self.changed:

@@ -79,6 +79,8 @@ class CallLog:
         self._calls: list[Entry] = []
         # The snapshot that had missing parts when the log was last read.
         self._incomplete: Snapshot | None = None
+        # A revision of the store up to which the log has no further calls.
+        self._unchanged_until = 0
         self._effects = Effects()
 
     def take_effects(self) -> Effects:
@@ -137,6 +139,25 @@ class CallLog:
                 f"{self.replica.name!r} is intact, but this process cannot follow it: {behind.reason}, and no process has stored a snapshot "
                 f"that it can use. {behind.remedy}"
             )
+
+    def known_keys(self) -> int:
+        """Return the number of keys that the log has if this copy is current, and replaced calls are deleted."""
+        return len(self._calls) + (2 if self.position.announced else 1)
+
+    def is_complete(self, revision: int, count: int = 0, last: Sequence[Entry] = ()) -> bool:
+        """Return whether the copy is sure to contain all calls up to a revision of the store.
+
+        If given, `count` is the number of the log's keys at that revision, and `last` are its last two keys at that or
+        a later one. Those are `kind` and `header`, because the keys of calls begin with a hexadecimal digit.
+        """
+        position = self.position
+        if position.is_troubled:
+            return False
+        # Calls are deleted only after a new header. So if the header is known, an unknown call raises the count.
+        is_known = all(entry.mod_revision <= position.revision for entry in last)
+        if is_known and any(entry.key == self.keys.kind for entry in last) and count == self.known_keys():
+            self._unchanged_until = max(self._unchanged_until, revision)
+        return max(position.revision, self._unchanged_until) >= revision
 
     def latest_change(self, entries: Entries) -> int:
         """Return the latest revision among the log's keys. Raise `StoppedError` if they belong to another object."""

@@ -23,13 +23,13 @@ _BITWISE = ["and", "or", "xor", "lshift", "rshift"]
 _ARITHMETIC = ["add", "sub", "mul", "truediv", "floordiv", "mod", "pow", "matmul", *_BITWISE]
 _CONTAINER = ["getitem", "len", "contains", "iter", "reversed"]
 _COMPARISONS = ["eq", "ne", "lt", "le", "gt", "ge"]
-# Operators that change their left side.
-_IN_PLACE = {"__setitem__", "__delitem__", *(f"__i{name}__" for name in _ARITHMETIC)}
+#: Operators that change their left side.
+IN_PLACE = {"__setitem__", "__delitem__", *(f"__i{name}__" for name in _ARITHMETIC)}
 #: The operators that a shared object supports, provided that its class defines them.
 OPERATORS: Final = [
     *(f"__{name}__" for name in (*_CONTAINER, *_COMPARISONS, "bool", "int", "call")),
     *(f"__{side}{name}__" for name in _ARITHMETIC for side in ("", "r")),
-    *sorted(_IN_PLACE),
+    *sorted(IN_PLACE),
 ]
 
 # The methods of built-in containers that iterate over their argument in order.
@@ -54,7 +54,7 @@ _READS = {
         set: "copy difference intersection isdisjoint issubset issuperset symmetric_difference union",
         Counter: "copy elements most_common total __missing__",
     }.items()
-    for name in {*names.split(), *OPERATORS} - _IN_PLACE
+    for name in {*names.split(), *OPERATORS} - IN_PLACE
     if (method := class_attribute(kind, name)) is not None
 }
 
@@ -62,8 +62,8 @@ _READS = {
 def reads(method: _F) -> _F:
     """Mark a method of a shared object's class as read-only. See `Client.object`.
 
-    Each process runs such a method on its own copy of the object, without contacting the cluster. All other
-    methods count as changes.
+    Such a method runs only in the calling process, and is not stored, so it may use the time or random numbers. Its
+    result is read-only. All other methods count as changes.
 
     Notes
     -----

@@ -67,6 +67,10 @@ class ObjectCopy(LocalCopy):
             self.check()
             return copy_of(self.replica.state)
 
+    def _is_complete(self, revision: int, count: int = 0, last: Sequence[Entry] = ()) -> bool:
+        with self.changed:
+            return self.log.is_complete(revision, count, last)
+
     def _goes_on_sending(self) -> bool:
         with self.changed:
             return self.log.outbox.goes_on_sending()

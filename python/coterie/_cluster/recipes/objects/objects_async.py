@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import weakref
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Self, cast
 
 from coterie._base.exports import public
@@ -16,7 +16,6 @@ from coterie._cluster.client.tasks import OPERATORS_WAIT
 from coterie._cluster.recipes.copies import at_fork
 from coterie._cluster.recipes.followers_async import Source
 from coterie._cluster.recipes.objects.calls_async import ObjectFollower
-from coterie._cluster.recipes.objects.errors import log
 from coterie._cluster.recipes.objects.methods import Arguments, Keywords, class_attribute
 from coterie._cluster.recipes.objects.proxies import Proxy, class_for
 from coterie._cluster.recipes.objects.replicas import Replica
@@ -33,11 +32,12 @@ class SharedObject(Proxy):
 
     It has the methods and operators of its class. A call that changes the object takes effect in all
     processes in the same order, and returns when it has taken effect in this process. A call that only reads
-    uses the local copy, which can be a few milliseconds behind. Each call is atomic. ``prices["tea"] += 1``
-    is two calls, so it can overwrite another process's change.
+    sees all changes that were completed before it, unless the object was opened with ``linearizable=False``. No call
+    overlaps with another. ``prices["tea"] += 1`` is two calls, so it needs a lock.
 
-    ``async with`` closes the object at the end of the block. So does `close()`, unless the object's class has
-    its own attribute with that name. The class's own ``__exit__`` is not called.
+    ``await shared.synced()`` waits for all completed changes, and returns the same object with
+    ``linearizable=False``. ``async with`` closes the object at the end of the block, and so does ``close()``. If the
+    object's class has an attribute named ``synced`` or ``close``, you get that instead. `repr` shows the local copy.
 
     `copy.copy` and `copy.deepcopy` return a plain local object. To share the object with another process, pickle it.
     "Shared objects" in :doc:`/objects` has the rules for methods and deployments.
@@ -45,9 +45,12 @@ class SharedObject(Proxy):
     Notes
     -----
     Results
-        A function that you read works on a copy, like any other value. A bound method in an attribute or a property
-        raises `ConfigError` if it changes that copy. A generator runs to its end within the call, and you get an
-        iterator over its items, or only its exception.
+        Results are copies. Their containers and instances of your classes are read-only, except for those that the
+        object does not hold: the results of ``copy`` and ``pop``, slices, unions and the like, and new values from
+        changing methods. Nothing detects changes to other copies, such as NumPy arrays or instances of classes with
+        a metaclass or ``__init_subclass__``, or changes by `heapq`. A function works on a copy, too.
+        A bound method in an attribute or a property raises `ConfigError` if it changes that copy. A generator runs to
+        its end within the call, and you get an iterator over its items, or only its exception.
     Arguments
         A call is refused if its arguments cannot be unpickled. A shared object is passed as a copy of its contents.
         Built-in containers refuse to store a counter; your own methods get an object with its current ``value``.
@@ -115,11 +118,13 @@ class SharedObject(Proxy):
         return self
 
     async def __aenter__(self) -> Self:
+        if class_attribute(self._kind, "__exit__") is not None:
+            raise TypeError(
+                f"a with block would close the shared object, and not call the `__exit__` of {self._kind.__name__}: "
+                "remove the with statement, because the object closes with its client"
+            )
         if not self._is_attached:
             await self._reopen()
-        if class_attribute(self._kind, "__exit__") is not None:
-            message = "a with block closes a shared object, and does not call the `__exit__` of %s"
-            log.warning(message, self._kind.__name__)
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -162,9 +167,34 @@ class SharedObject(Proxy):
                 self._attach(follower)
         return self._follower
 
-    async def _reopen_and_call(self, name: str, args: Arguments, named: Keywords) -> object:
-        await self._reopen()
-        return await self._call(name, *args, **named)
+    async def _synced(self) -> SharedObject:
+        """Wait for all completed changes, and return this object with local reads."""
+        if self._is_attached:
+            await self._follower.update()
+        else:
+            await self._reopen()
+        return self._with_reads(reads_locally=True)
+
+    def _with_reads(self, *, reads_locally: bool) -> SharedObject:
+        """Return another object for the same copy."""
+        shared = SharedObject(self._kind, self._follower, self._source, reads_locally=reads_locally)
+        if self._source is None:
+            object.__setattr__(shared, "_opener", self._opener)
+        return shared
+
+    async def _copy_latest(self) -> object:
+        await self._synced()
+        return self._local_copy()
+
+    async def _update_and_call(
+        self, outdated: list[Any], name: str, args: Arguments, named: Keywords
+    ) -> object:
+        """Open this object if needed, and bring the shared objects among the arguments up to date. Then call."""
+        if not self._is_attached:
+            await self._reopen()
+        for each in outdated:
+            await each._synced()  # noqa: SLF001 - the same class
+        return await self._dispatch(name, args, named)
 
 
 if TYPE_CHECKING:
@@ -173,8 +203,8 @@ if TYPE_CHECKING:
         """What type checkers see of a counter: a shared object with the methods of `counters.Tally`."""
 
         @property
-        def value(self) -> int:
-            """The total in the local copy."""
+        def value(self) -> Awaitable[int]:
+            """The total."""
 
         async def add(self, number: int = 1) -> int:
             """Add a number, and return the total."""
@@ -196,11 +226,20 @@ def _unpickled(source: Source, kind: type, reads_locally: bool) -> SharedObject:
     return SharedObject(kind, None, source.if_portable(), reads_locally=reads_locally)
 
 
-def shared_object(follower: ObjectFollower, source: Source, *, reads_locally: bool = True) -> SharedObject:
+def shared_object(follower: ObjectFollower, source: Source, *, linearizable: bool) -> SharedObject:
     """Return the public object for an open copy."""
-    shared = SharedObject(follower.replica.kind, follower, source.if_portable(), reads_locally=reads_locally)
+    shared = SharedObject(
+        follower.replica.kind, follower, source.if_portable(), reads_locally=not linearizable
+    )
     object.__setattr__(shared, "_opener", source.opener)
     return shared
+
+
+def check_flags(**flags: object) -> None:
+    """Raise `ConfigError` unless each argument is True or False."""
+    for name, value in flags.items():
+        if not isinstance(value, bool):
+            raise refused(name, value, "True or False")
 
 
 async def open_object(
@@ -208,16 +247,13 @@ async def open_object(
 ) -> SharedObject:
     """Open a shared object; the first process that changes it creates it."""
     context = context_of(source.client)
-    for name, value in {"linearizable": linearizable, "replay": replay}.items():
-        if not isinstance(value, bool):
-            raise refused(name, value, "True or False")
     try:
         follower = await ObjectFollower(context, "object", replica()).open()
     except StoppedError:
         if not replay:
             raise
         follower = await ObjectFollower(context, "object", replica()).open(replay=True)
-    return shared_object(follower, source, reads_locally=not linearizable)
+    return shared_object(follower, source, linearizable=linearizable)
 
 
 keep_pickled_paths(__name__)

@@ -33,7 +33,7 @@ def loads(data: bytes, kind: type) -> object:
 
 def _encoded(value: Any, kind: type) -> object:
     # Only exact types are supported, because an instance of a subclass would be decoded as its base class.
-    value_type = type(value)
+    value_type = value.__class__  # unlike `type`, this is the plain class of a read-only value
     if value_type in _AS_IT_IS:
         return value
     # JSON would turn non-string keys into strings, and a key that starts with "$" could be mistaken for a type marker.

@@ -1,5 +1,7 @@
 """How a shared object gets the methods and operators of the program's class. Nothing here waits by itself."""
 
+# ruff: noqa: SLF001 - a proxy has only private names
+
 from __future__ import annotations
 
 import functools
@@ -9,13 +11,17 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from coterie._cluster.recipes.counters import TALLIES, FrozenTally, Tally
 from coterie._cluster.recipes.objects.attributes import detach_error
 from coterie._cluster.recipes.objects.methods import (
+    IN_PLACE,
     OPERATORS,
+    Arguments,
+    Keywords,
     class_attribute,
     is_marked,
     is_method,
     is_read,
     may_store,
 )
+from coterie._cluster.recipes.objects.pending import Pending
 from coterie._cluster.recipes.objects.replicas import WHOLE
 from coterie._cluster.recipes.pickling.pickles import IMMUTABLE
 from coterie.exceptions import ConfigError, StoppedError
@@ -46,21 +52,36 @@ class Proxy:
     # The following attributes differ between the threaded client and the asyncio client.
     _operators_wait: ClassVar[bool]
     _reopen: Callable[..., object]
-    _reopen_and_call: Callable[..., object]
+    _update_and_call: Callable[..., object]
+    _synced: Callable[[], object]
+    _copy_latest: Callable[[], object]
     _close: Callable[..., object]
 
     def __getattr__(self, name: str) -> Any:
         if name == "_follower":
             if not self._operators_wait:
                 raise StoppedError(
-                    "this shared object comes from another process: open it with `async with` before you read it"
+                    "this shared object comes from another process: open it with `async with` before you read its local copy"
                 )
             return self._reopen()
         if name.startswith("_"):
             raise AttributeError(f"a shared object does not expose private attributes, such as {name!r}")
         if name == "close" and not hasattr(self._follower.replica.state, name):
             return self._close
+        if name == "synced" and not self._has_attribute(name):
+            return lambda: self._awaitable(self._synced(), "synced()")
+        # Answer `hasattr` without a request if the object cannot gain attributes.
+        if (self._kind is Tally or not self._kind.__dictoffset__) and not self._has_attribute(name):
+            raise AttributeError(f"{self._kind.__name__!r} object has no attribute {name!r}")
         return self._call(name)
+
+    def _has_attribute(self, name: str) -> bool:
+        if hasattr(self._kind, name) or (self._kind is Tally and name == "value"):
+            return True
+        if not (self._operators_wait or self._is_attached):
+            return hasattr(self._kind, "__getattr__") and name != "synced"
+        with self._follower.changed:
+            return hasattr(self._follower.replica.state, name)
 
     def __setattr__(self, name: str, _value: object) -> None:
         raise AttributeError(f"a shared object changes only through its methods, so {name!r} cannot be set")
@@ -74,12 +95,13 @@ class Proxy:
         return [name for name in dir(self._follower.replica.state) if not name.startswith("_")]
 
     def __copy__(self) -> Any:
-        if self._operators_wait and not self._reads_locally:
-            self._follower.update()
-        whole = self._whole()
-        return FrozenTally(whole.value) if self._kind is Tally else whole
+        return (
+            self._local_copy() if self._reads_locally else self._awaitable(self._copy_latest(), "copy.copy")
+        )
 
     def __deepcopy__(self, _memo: object) -> Any:
+        if not (self._operators_wait or self._reads_locally):
+            raise TypeError("deepcopy would have to wait for the cluster: write `await copy.copy(shared)`")
         return self.__copy__()
 
     def __repr__(self) -> str:
@@ -93,9 +115,29 @@ class Proxy:
 
     def _call(self, name: str, /, *args: object, **named: object) -> Any:
         """Call a method of the shared object: a read runs in this process, and a change runs in all processes."""
-        is_ready = self._operators_wait or self._is_attached
-        if not (is_ready or (self._reads_locally and is_read(self._kind, name))):
-            return self._reopen_and_call(name, args, named)
+        # A shared object among the arguments is read, too. In the asyncio client, it is updated in the coroutine.
+        outdated = []
+        for each in (*args, *named.values()):
+            if isinstance(each, Proxy) and not each._reads_locally:
+                if each._operators_wait:
+                    each._synced()
+                else:
+                    outdated.append(each)
+        if self._operators_wait or (self._reads_locally and is_read(self._kind, name)):
+            if outdated:
+                raise TypeError(
+                    "reading the argument would have to wait for the cluster: pass `await copy.copy(shared)`"
+                )
+            return self._dispatch(name, args, named)
+        if outdated or not self._is_attached:
+            return self._awaitable(self._update_and_call(outdated, name, args, named), name)
+        return self._awaitable(self._dispatch(name, args, named), name)
+
+    def _awaitable(self, result: Any, name: str) -> Any:
+        """Return the result of a method that waits. In the asyncio client, that is a coroutine."""
+        return result if self._operators_wait else Pending(result, name)
+
+    def _dispatch(self, name: str, args: Arguments, named: Keywords) -> Any:
         follower = self._follower
         args = tuple(map(Proxy._contents, args))
         if named:
@@ -119,6 +161,10 @@ class Proxy:
 
     def _whole(self) -> Any:
         return self._follower.whole()
+
+    def _local_copy(self) -> Any:
+        whole = self._whole()
+        return FrozenTally(whole.value) if self._kind is Tally else whole
 
     def _attach(self, follower: AnyFollower) -> None:
         """Attach this proxy to a local copy of the shared object."""
@@ -170,7 +216,7 @@ def _reading(kind: type, name: str) -> Callable[..., object]:
                 raise
             if type(value) in IMMUTABLE:
                 return value
-            value = follower.replica.outside(value, name)
+            value = follower.replica.result_of_read(value, name, args)
         return self if value is WHOLE else value
 
     def get(self: Proxy, key: object, default: object = None, /) -> object:
@@ -188,14 +234,24 @@ def _is_dict(kind: type) -> bool:
 
 def _operator(name: str) -> Callable[..., object]:
     def operate(self: Proxy, *args: object) -> object:
-        kind = self._follower.replica.kind
-        if not (self._operators_wait or (self._reads_locally and is_read(kind, name))):
-            raise TypeError(
-                f"{name} would have to wait for the cluster: await a method instead, such as update()"
-            )
+        if not (self._operators_wait or (self._reads_locally and is_read(self._kind, name))):
+            raise TypeError(f"{name} would have to wait for the cluster: {_awaitable_spelling(self, name)}")
         return self._call(name, *args)
 
     return operate
+
+
+def _awaitable_spelling(shared: Proxy, name: str) -> str:
+    """Return what the asyncio client offers instead of an operator."""
+    kind = shared._kind
+    if name in IN_PLACE or (name == "__call__" and not is_read(kind, name)):
+        return "await a method instead, such as update()"
+    if kind is Tally:
+        return "use `await counter.value`"
+    if is_read(kind, name) and not shared._has_attribute("synced"):
+        example = "`await shared.get(key)`, or " if name == "__getitem__" and _is_dict(kind) else ""
+        return f"use {example}`await shared.synced()`, whose result has the same operators"
+    return f"apply it to `{'' if shared._reads_locally else 'await '}copy.copy(shared)`, or await a method"
 
 
 def _refuse_in_place(_counter: Proxy, number: object) -> object:
@@ -212,7 +268,7 @@ def class_for(base: type[Proxy], kind: type, *, reads_locally: bool, operators_w
     operators = [name for name in OPERATORS if class_attribute(kind, name) is not None]
     members: dict[str, object] = {name: _operator(name) for name in operators}
     # Forward these two methods only if they are marked as reads, because printing an object must not change it.
-    for name in ("__format__", "__str__") if reads_locally or operators_wait else ():
+    for name in ("__format__", "__str__"):
         if class_attribute(kind, name) is not None and is_read(kind, name):
             members[name] = _operator(name)
     public = [name for name in dir(kind) if not name.startswith("_")]

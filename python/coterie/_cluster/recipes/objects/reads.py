@@ -53,10 +53,10 @@ class ReadCache:
         if not self._position.behind and key in self._replica.state:
             if type(value) in IMMUTABLE:
                 self.items[key] = value
-            elif (copier := copier_of(value)) is not None:
+            elif (copier := copier_of(value, read_only=True)) is not None:
                 self.items.copiers[key] = copier
                 return copier()
-        return value if type(value) in IMMUTABLE else copy_of(value)
+        return value if type(value) in IMMUTABLE else copy_of(value, read_only=True)
 
     def clear(self) -> None:
         """Forget all results, because the copy has changed or is no longer current."""

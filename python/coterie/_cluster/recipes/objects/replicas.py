@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, ValuesView
+from itertools import chain
 from typing import Any, Final, NamedTuple
 
 from coterie._cluster.client.arguments import applying, refused, whole_number
@@ -16,17 +17,26 @@ from coterie._cluster.recipes.objects.attributes import (
     read_only,
 )
 from coterie._cluster.recipes.objects.definitions import Definition
+from coterie._cluster.recipes.objects.determinism import clock_or_draw, mutated_attributes
 from coterie._cluster.recipes.objects.encoding import CODECS, Call, CallCodec, Codec
-from coterie._cluster.recipes.objects.errors import DEPLOY, LOCAL_ERRORS, CannotFollowError, log
+from coterie._cluster.recipes.objects.errors import DEPLOY, LOCAL_ERRORS, CannotFollowError
 from coterie._cluster.recipes.objects.histories import History
 from coterie._cluster.recipes.objects.methods import Arguments, Keywords, is_marked, is_method
 from coterie._cluster.recipes.objects.migrations import Migration
 from coterie._cluster.recipes.objects.records import Snapshot, tag_of, unpacked, version_of
 from coterie._cluster.recipes.pickling.pickles import IMMUTABLE, copy_of
+from coterie._cluster.recipes.pickling.read_only import is_aliased, is_read_only, parts_of
 from coterie.exceptions import ConfigError, StoppedError, UnknownOutcomeError
 
 #: A sentinel that is used in place of a method's result when the method returns the whole state.
 WHOLE: Final = object()
+# The methods whose results are the caller's to change.
+_PLAIN_RESULTS: Final = frozenset({"copy", "pop", "popitem", "popleft"})
+# The methods of built-in containers that return a new container.
+_NEW_CONTAINERS: Final = frozenset(
+    {"difference", "intersection", "most_common", "symmetric_difference", "union"}
+    | {f"__{side}{name}__" for name in ("add", "sub", "mul", "and", "or", "xor") for side in ("", "r")}
+)
 
 
 class Outcome(NamedTuple):
@@ -34,6 +44,10 @@ class Outcome(NamedTuple):
 
     value: object
     error: BaseException | None
+
+
+class _Items(list[object]):
+    """The items of an iterator that a method has returned."""
 
 
 class Replica:
@@ -46,6 +60,8 @@ class Replica:
         codec: str = "pickle",
         version: int = 0,
         migrate: Callable[[Any, int], object] | None = None,
+        *,
+        check_methods: bool = True,
     ) -> None:
         if codec not in CODECS:
             raise refused("codec", codec, " or ".join(map(repr, CODECS)))
@@ -56,7 +72,10 @@ class Replica:
             expected = "a function of the object and its stored version, together with version=1 or more"
             raise refused("migrate", migrate, expected)
         self.name = name
+        self._checks_methods = check_methods
         self.state = factory()
+        if any(map(is_read_only, parts_of([self.state])[0])):  # the factory has read another shared object
+            self.state = copy_of(self.state)
         self.definition = Definition(name, factory, self.state, version)
         self.kind = self.definition.kind
         self.codec = Codec(codec, self.kind)
@@ -79,6 +98,27 @@ class Replica:
         if name != self.codec.kind_name():
             raise ConfigError(
                 f"{self.name!r} is shared as another kind of object: a {name}, and not a {self.codec.kind_name()}"
+            )
+
+    def check_change(self, method: str) -> None:
+        """Raise `ConfigError` if a method's own code shows that its effect would differ between processes."""
+        if not self._checks_methods:
+            return
+        if source := clock_or_draw(self.kind, method):
+            raise ConfigError(
+                f"{self.kind.__name__}.{method} uses {source}, so each process would get another result, and {self.name!r} is "
+                "unchanged: pass the value as an argument, or mark the method with @reads if it changes nothing. "
+                "If the value never affects the object, open it with check_methods=False"
+            )
+        if self._class_containers:
+            self._check_class_containers(method, mutated_attributes(self.kind, method))
+
+    def _check_class_containers(self, method: str, changed: set[str]) -> None:
+        # An instance may have got its own attribute since it was created.
+        if names := (changed & self._class_containers.keys()) - attributes_of(self.state).keys():
+            raise ConfigError(
+                f"{self.kind.__name__}.{method} changes the class attribute {min(names)!r}, which is not stored: set it "
+                "in __init__. If it is only a cache, open the object with check_methods=False"
             )
 
     # Applying calls
@@ -107,19 +147,19 @@ class Replica:
             self.migration.end()
         commands_before = history.commands
         outcomes = []
-        sizes = {name: len(each) for name, each in self._class_containers.items()} if is_ours else {}
+        containers = self._class_containers if is_ours and self._checks_methods else None
         for method, args, named in self._calls_in(batch):
             history.note_call(method, revision)
+            sizes = {name: len(each) for name, each in containers.items()} if containers else {}
             outcome = self._apply(method, args, named)
             if outcome.error is not None and tag and self.definition.has_code:
                 history.failures.add(history.commands, is_ours=is_ours)
             if is_ours:
-                outcomes.append(self._outside(outcome, method))
+                outcomes.append(self._outside(outcome, (method, args, named), sizes))
             elif tag and isinstance(outcome.error, LOCAL_ERRORS) and not self.calls.is_forced:
                 raise CannotFollowError(
                     f"{method} has raised {outcome.error!r}, perhaps only in this process"
                 )
-        self._warn_of_class_attributes(sizes)
         history.note_batch(self.state, len(batch), commands_before)
         return outcomes
 
@@ -141,34 +181,35 @@ class Replica:
             value = self.definition.call(self.state, method, args, named)
             # Consume iterators right away, because a generator's body runs only when it is iterated, and it must run in
             # every process.
-            return Outcome(iter(list(value)) if isinstance(value, Iterator) else value, None)
+            return Outcome(_Items(value) if isinstance(value, Iterator) else value, None)
         except BaseException as error:  # noqa: BLE001 - every process gets this error, and the calling process raises it
             return Outcome(None, error)
         finally:
             applying.name = ""
 
-    def _outside(self, outcome: Outcome, method: str) -> Outcome:
+    def _outside(self, outcome: Outcome, call: Call, sizes: dict[str, int]) -> Outcome:
+        """Prepare an outcome for its caller. `sizes` are those of the class's containers before the call."""
+        method, args, named = call
         if outcome.error is not None:
             detach_error(outcome.error)
-        if type(outcome.value) in IMMUTABLE:
-            return outcome
         try:
-            return Outcome(self.outside(outcome.value, method), outcome.error)
+            if sizes:  # `check_change` does not see the functions that a method calls
+                resized = {name for name, size in sizes.items() if len(self._class_containers[name]) != size}
+                self._check_class_containers(method, resized)
+            if type(outcome.value) in IMMUTABLE:
+                return outcome
+            if outcome.value is self.state:
+                return Outcome(WHOLE, None)
+            # A value that the object no longer holds, or has never held, is the caller's to change.
+            is_plain = method in _PLAIN_RESULTS or not is_aliased(
+                outcome, map(id, chain(args, named.values()))
+            )
+            return Outcome(self.outside(outcome.value, method, is_plain=is_plain), outcome.error)
         except StoppedError as error:  # A `StoppedError` would wrongly imply that the call had no effect.
             message = f"the call has taken effect in {self.name!r}, but its result is lost: {error}"
             return Outcome(None, UnknownOutcomeError(message))
         except BaseException as error:  # noqa: BLE001 - only the caller gets this error
             return Outcome(None, error)
-
-    def _warn_of_class_attributes(self, sizes: dict[str, int]) -> None:
-        """Warn once for each class-level container whose size differs from its entry in `sizes`."""
-        for name, size in sizes.items():
-            if len(self._class_containers[name]) != size:
-                del self._class_containers[name]
-                message = (
-                    "a call of %r has changed the class attribute %r, which is not stored: set it in __init__"
-                )
-                log.warning(message, self.name, name)
 
     # Snapshots and migrations
 
@@ -222,13 +263,21 @@ class Replica:
         if is_marked(self.kind, name):
             self.history.note_read(self.state, name)
         try:
-            return self.outside(self.definition.call(self.state, name, args, named), name)
+            return self.result_of_read(self.definition.call(self.state, name, args, named), name, args)
         except Exception as error:
             detach_error(error)
             raise
 
-    def outside(self, value: object, name: str) -> object:
-        """Return a copy of a part of the state, so that a caller cannot change the state through it.
+    def result_of_read(self, value: object, name: str, args: Arguments) -> object:
+        """Return the result of a read as `outside` does. A new container, such as a slice, is the caller's to change."""
+        result = self.outside(value, name, is_plain=name == "copy")
+        is_new = name in _NEW_CONTAINERS or (name == "__getitem__" and type(args[0]) is slice)
+        if is_new and is_read_only(result) and not is_marked(self.kind, name):
+            return type(value)(result)  # type: ignore[call-arg] # its elements stay read-only
+        return result
+
+    def outside(self, value: object, name: str, *, is_plain: bool) -> object:
+        """Return a copy of a part of the state, which is read-only unless `is_plain`.
 
         `name` is the method or attribute that produced `value`. If `value` is the whole state, the result is `WHOLE`,
         because the caller already has a shared object for it.
@@ -237,13 +286,13 @@ class Replica:
             return value
         if value is self.state:
             return WHOLE
-        if isinstance(value, Iterator):
+        if isinstance(value, Iterator | _Items):
             # Copy the items now. Otherwise the iterator would read the state later, while other commands change it.
-            return iter(copy_of(list(value)))
+            return iter(copy_of(list(value), read_only=not is_plain))
         if isinstance(value, (KeysView, ItemsView, ValuesView)):
             return _view_of(value)
         if not callable(value):
-            return copy_of(value)
+            return copy_of(value, read_only=not is_plain)
         function = detached(value, self.state)
         # A bound method that comes from an attribute or a property could be mistaken for a method of the shared object.
         is_disguised = owner_of(function) is not None and not is_method(self.kind, name)
@@ -253,7 +302,7 @@ class Replica:
 def _view_of(view: Iterable[Any]) -> object:
     """Return the same kind of dict view, backed by a copy of the data."""
     # The views of a dict cannot be copied, and a list would lack their set operations.
-    parts = copy_of(list(view))
+    parts = copy_of(list(view), read_only=True)
     if isinstance(view, KeysView):
         return dict.fromkeys(parts).keys()
     return dict(parts).items() if isinstance(view, ItemsView) else dict(enumerate(parts)).values()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import functools
 import hashlib
 import io
 import json
@@ -15,6 +16,7 @@ from types import FunctionType
 from typing import Any, Final, NoReturn, Self, TypeVar, cast
 
 from coterie._cluster.client.connections import Origin
+from coterie._cluster.recipes.pickling.read_only import is_read_only, read_only_class, read_only_copy
 from coterie._cluster.recipes.pickling.shapes import (
     UNKNOWN,
     Shape,
@@ -235,6 +237,11 @@ class _DigestPickler(_StorePickler):
         # Fast mode turns off the memo. With the memo, the bytes would depend on object identity, not just equality.
         self.fast = True
         self._defining_module = defining_module
+        self.has_read_only = False
+
+    def reducer_override(self, value: object) -> Any:
+        self.has_read_only |= is_read_only(value)
+        return super().reducer_override(value)
 
     def persistent_id(self, value: object) -> object:
         if not isinstance(value, _SPECIAL):
@@ -243,7 +250,7 @@ class _DigestPickler(_StorePickler):
             name = value.__qualname__
             return name if value.__module__ == self._defining_module else (value.__module__, name)
         # Digests can always be sorted, unlike the elements themselves.
-        kind = type(value)
+        kind = value.__class__  # a read-only set counts as a plain one
         elements = sorted(self._element(each) for each in value)
         is_subclass = kind not in (set, frozenset)
         return (kind, elements, value.__getstate__()) if is_subclass else (kind.__name__, elements)
@@ -388,46 +395,54 @@ def state_digest(value: object, defining_module: str) -> str:
 
 
 def _digest(pickler: type[_DigestPickler], value: object, defining_module: str | None) -> str:
-    stream = io.BytesIO()
-    pickler(stream, defining_module).dump(value)
+    (first := pickler(stream := io.BytesIO(), defining_module)).dump(value)
+    if first.has_read_only:  # its pickle loads as a plain value, but has other bytes
+        pickler(stream := io.BytesIO(), defining_module).dump(copy.deepcopy(value))
     return hashlib.blake2b(stream.getbuffer(), digest_size=16).hexdigest()
 
 
-def copier_of(value: _T) -> Callable[[], _T] | None:
+def copier_of(value: _T, *, read_only: bool = False) -> Callable[[], _T] | None:
     """Return a fast function that returns copies of plain data as it is now; None for other values."""
     try:
-        return _copier(value, set()) or (lambda: value)
+        return _copier(value, set(), read_only) or (lambda: value)
     except (TypeError, RecursionError):
         return None
 
 
-def _copier(value: Any, seen: set[int]) -> Callable[[], Any] | None:
+def _copier(value: Any, seen: set[int], read_only: bool) -> Callable[[], Any] | None:
     """Return a copier for nested built-in containers; None if they are immutable. Raise `TypeError` for others."""
     if (kind := type(value)) not in (dict, list, set, tuple, frozenset) or id(value) in seen:
         raise TypeError
     if kind not in (tuple, frozenset):
         seen.add(id(value))
     if kind in (list, set) and IMMUTABLE.issuperset(map(type, value)):  # a fast path
-        return value.copy().copy  # type: ignore[no-any-return]
+        return _shallow_copier(value, read_only)
     for key in value if kind is dict else ():
         if type(key) not in IMMUTABLE:
-            _copier(key, seen)
+            _copier(key, seen, read_only)
     inner = [
         (key, copier)
         for key, part in (value.items() if kind is dict else enumerate(value))
-        if type(part) not in IMMUTABLE and (copier := _copier(part, seen))
+        if type(part) not in IMMUTABLE and (copier := _copier(part, seen, read_only))
     ]
     if kind in (tuple, frozenset) and not inner:
         return None
-    shallow: Callable[[], Any] = (list(value) if kind is tuple else value.copy()).copy
+    shallow = list(value).copy if kind is tuple else _shallow_copier(value, read_only)
+    assign: Any = dict.__setitem__ if kind is dict else list.__setitem__
 
     def deep() -> Any:
         result = shallow()
         for key, copier in inner:
-            result[key] = copier()
+            assign(result, key, copier())
         return result
 
     return (lambda: tuple(deep())) if kind is tuple else deep if inner else shallow
+
+
+def _shallow_copier(value: Any, read_only: bool) -> Callable[[], Any]:
+    if read_only:  # calling the class itself would make a plain value
+        return functools.partial(type.__call__, read_only_class(type(value)), value.copy())
+    return value.copy().copy  # type: ignore[no-any-return]
 
 
 def grafted(value: _T, replacements: dict[int, object]) -> _T:
@@ -452,7 +467,8 @@ def grafted(value: _T, replacements: dict[int, object]) -> _T:
     return cast("_T", Unpickler(io.BytesIO(stream.getvalue())).load())
 
 
-def copy_of(value: _T) -> _T:
+def copy_of(value: _T, *, read_only: bool = False) -> _T:
     """Return a deep copy."""
-    copier = copier_of(value)
-    return copy.deepcopy(value) if copier is None else copier()
+    if (copier := copier_of(value, read_only=read_only)) is not None:
+        return copier()
+    return cast("_T", read_only_copy(value)) if read_only else copy.deepcopy(value)

@@ -81,9 +81,9 @@ def _shared_object(shared: Any) -> Recipe:
     source = shared._source
     opener = shared._opener if source is None else source.opener
     core = shared._follower.core if source is None else source.client._core
-    if not is_asynchronous(shared):
-        return Recipe(core, opener)
     kind: Any = type(shared)
+    if not is_asynchronous(shared):
+        return Recipe(core, lambda client: opener(client)._with_reads(reads_locally=kind._reads_locally))
     # Without a follower, it opens its copy at its first use, which can wait.
     return Recipe(
         core,

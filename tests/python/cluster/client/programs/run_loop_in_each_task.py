@@ -24,7 +24,7 @@ def task(*shared):
 
 async def main():
     async with coterie.aio.connect(**settings) as client:
-        prices = await client.object(name, dict)
+        prices = await client.object(name, dict, linearizable=False)
         await prices.update(tea=0)
         shared = client, client.kv, client.queue(name), prices, await client.counter(name)
         with multiprocessing.get_context("spawn").Pool(1) as pool:

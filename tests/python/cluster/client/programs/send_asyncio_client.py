@@ -1,16 +1,15 @@
 import asyncio
 import multiprocessing
 
-from forking import fails, in_child, name, settings
+from forking import in_child, name, settings
 
 import coterie
 import coterie.aio
 
 
 async def use(client, jobs, prices, visits):
-    assert fails(lambda: prices["tea"])
-    async with prices:
-        await jobs.put(str(prices["tea"]))
+    assert (await prices.synced())["tea"] == 3
+    await jobs.put(str(await prices.get("tea")))
     await client.kv.put(name, str(await visits.add()))
 
 
