@@ -32,7 +32,7 @@ ROOT = Path(__file__).resolve().parents[1]
 #: The command of each table. The table is made from all figures that the command records.
 TABLES = {
     "members": "bench_members.py --without inside,follower --kills 3",
-    "recipes": "bench_kit.py --only object,mirror,queue,transaction",
+    "recipes": "bench_kit.py --only object,read,mirror,queue,transaction",
     "tasks": "bench_tasks.py",
     "local": "bench_local.py",
     "backends": "bench_backends.py",

@@ -89,15 +89,12 @@ def _names_in(code: CodeType, scope: dict[str, object], imported: dict[str, str]
             name = imported.get(step.argval) or _full_name(scope.get(step.argval))
         elif operation == "CALL":
             # Some functions use the clock or the system's entropy only if their last argument is left out.
-            if step.arg == (name == "time.strftime"):
-                yield f"{name}()"
-            name = ""
+            name = f"{name}()" if step.arg == int(name == "time.strftime") else ""
         elif operation not in _NEUTRAL and (name, operation) != ("time.strftime", "LOAD_CONST"):
             name = imported.get(variables[-1], "") if "LOAD_FAST" in operation else ""
         yield name
-    for inner in code.co_consts:
-        if isinstance(inner, CodeType):
-            yield from _names_in(inner, scope, imported)
+    for inner in (each for each in code.co_consts if isinstance(each, CodeType)):
+        yield from _names_in(inner, scope, imported)
 
 
 def _full_name(value: object) -> str:
