@@ -52,7 +52,7 @@ class Proxy:
     # The following attributes differ between the threaded client and the asyncio client.
     _operators_wait: ClassVar[bool]
     _reopen: Callable[..., object]
-    _update_and_call: Callable[..., object]
+    _update_and_call: Callable[..., Any]
     _synced: Callable[[], object]
     _copy_latest: Callable[[], object]
     _close: Callable[..., object]
@@ -73,7 +73,7 @@ class Proxy:
         # Answer `hasattr` without a request if the object cannot gain attributes.
         if (self._kind is Tally or not self._kind.__dictoffset__) and not self._has_attribute(name):
             raise AttributeError(f"{self._kind.__name__!r} object has no attribute {name!r}")
-        return self._call(name)
+        return self._call(name, (), {})
 
     def _has_attribute(self, name: str) -> bool:
         if hasattr(self._kind, name) or (self._kind is Tally and name == "value"):
@@ -113,35 +113,32 @@ class Proxy:
                 follower.replica.history.note_read(follower.replica.state, "__repr__")
             return f"<SharedObject {follower.replica.name!r}: {follower.replica.state!r}>"
 
-    def _call(self, name: str, /, *args: object, **named: object) -> Any:
+    def _call(self, name: str, args: Arguments, named: Keywords) -> Any:
         """Call a method of the shared object: a read runs in this process, and a change runs in all processes."""
-        # A shared object among the arguments is read, too. In the asyncio client, it is updated in the coroutine.
-        outdated = []
-        for each in (*args, *named.values()):
-            if isinstance(each, Proxy) and not each._reads_locally:
-                if each._operators_wait:
-                    each._synced()
-                else:
-                    outdated.append(each)
+        shared = [each for each in (*args, *named.values()) if isinstance(each, Proxy)]
+        dispatch = self._dispatch if shared else self._read_or_change
+        outdated = shared and _update_arguments(shared)
         if self._operators_wait or (self._reads_locally and is_read(self._kind, name)):
             if outdated:
                 raise TypeError(
                     "reading the argument would have to wait for the cluster: pass `await copy.copy(shared)`"
                 )
-            return self._dispatch(name, args, named)
+            return dispatch(name, args, named)
         if outdated or not self._is_attached:
-            return self._awaitable(self._update_and_call(outdated, name, args, named), name)
-        return self._awaitable(self._dispatch(name, args, named), name)
+            return Pending(self._update_and_call(outdated, name, args, named), name)
+        return Pending(dispatch(name, args, named), name)
 
     def _awaitable(self, result: Any, name: str) -> Any:
         """Return the result of a method that waits. In the asyncio client, that is a coroutine."""
         return result if self._operators_wait else Pending(result, name)
 
     def _dispatch(self, name: str, args: Arguments, named: Keywords) -> Any:
+        """Call a method with the contents of the shared objects among the arguments."""
+        named = {key: Proxy._contents(each) for key, each in named.items()}
+        return self._read_or_change(name, tuple(map(Proxy._contents, args)), named)
+
+    def _read_or_change(self, name: str, args: Arguments, named: Keywords) -> Any:
         follower = self._follower
-        args = tuple(map(Proxy._contents, args))
-        if named:
-            named = {key: Proxy._contents(each) for key, each in named.items()}
         kind = follower.replica.kind
         if is_read(kind, name):
             if not self._reads_locally:
@@ -181,7 +178,7 @@ class Proxy:
         _assign(self, "_is_attached", False)
         _assign(self, "__dict__", {})
         if self._reads_locally and _is_dict(self._kind):
-            _assign(self, "__getitem__", functools.partial(self._call, "__getitem__"))
+            _assign(self, "__getitem__", lambda key: self._call("__getitem__", (key,), {}))
 
     def _leave_parent(self) -> None:
         """Detach this object in a forked child, unless it was closed."""
@@ -190,9 +187,18 @@ class Proxy:
             self._detach()
 
 
+def _update_arguments(shared: list[Proxy]) -> list[Proxy]:
+    """Bring the shared objects among a call's arguments up to date. Return those for which that must be awaited."""
+    linearizable = [each for each in shared if not each._reads_locally]
+    for each in linearizable:
+        if each._operators_wait:
+            each._synced()
+    return [each for each in linearizable if not each._operators_wait]
+
+
 def _method(kind: type, name: str) -> Callable[..., object]:
     def call(self: Proxy, /, *args: object, **named: object) -> object:
-        return self._call(name, *args, **named)
+        return self._call(name, args, named)
 
     return functools.wraps(getattr(kind, name))(call)
 
@@ -205,7 +211,7 @@ def _reading(kind: type, name: str) -> Callable[..., object]:
     def read(self: Proxy, /, *args: object, **named: object) -> object:
         follower = self._follower
         if named or follower.log.position.is_troubled or (args and not IMMUTABLE.issuperset(map(type, args))):
-            return self._call(name, *args, **named)
+            return self._call(name, args, named)
         with follower.changed:
             if may_change:
                 follower.replica.history.note_read(follower.replica.state, name)
@@ -236,7 +242,7 @@ def _operator(name: str) -> Callable[..., object]:
     def operate(self: Proxy, *args: object) -> object:
         if not (self._operators_wait or (self._reads_locally and is_read(self._kind, name))):
             raise TypeError(f"{name} would have to wait for the cluster: {_awaitable_spelling(self, name)}")
-        return self._call(name, *args)
+        return self._call(name, args, {})
 
     return operate
 
