@@ -123,7 +123,8 @@ Contest = tuple[str, Callable[[], None]]
 def on_redis(ends: ExitStack, _directory: str) -> Contest:
     [port] = free_ports(1)
     ends.enter_context(serving("redis-server", "--port", f"{port}", "--bind", "127.0.0.1", "--save", ""))
-    return f"redis://127.0.0.1:{port}", of_redis(port)
+    # Without an append-only file, the figures show the clients' cost, and not the disk's.
+    return f"redis://127.0.0.1:{port}?accept=data-loss", of_redis(port)
 
 
 def on_etcd(ends: ExitStack, _directory: str) -> Contest:

@@ -9,7 +9,7 @@ import shutil
 import signal
 import subprocess
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Self
 
@@ -47,7 +47,11 @@ class Server:
 
     scheme, program = "", ""
 
-    def __init__(self, directory: Path, certificates: Path | None = None) -> None:
+    def __init__(
+        self, directory: Path, certificates: Path | None = None, options: Sequence[str] = ()
+    ) -> None:
+        #: More options for the next start of Redis, or of ZooKeeper's Java process.
+        self.options = options
         path = [PROGRAMS / "bin", PROGRAMS / "unpacked/usr/bin", os.environ["PATH"]]
         program = shutil.which(self.program, path=os.pathsep.join(map(str, path)))
         if program is None:
@@ -65,13 +69,13 @@ class Server:
     def _answers(self) -> bool:
         raise NotImplementedError
 
-    def start(self) -> None:
-        """Start the server, with the data that it had."""
+    def start(self, *, waits: bool = True) -> None:
+        """Start the server, with the data that it had, and by default wait until it answers."""
         self._process = subprocess.Popen(
             [self._program, *self._command()], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
         )
         until = time.monotonic() + 90  # on a busy machine
-        while not self._answers():
+        while waits and not self._answers():
             if time.monotonic() > until:
                 self.stop()
                 pytest.fail("the server does not start")
@@ -146,7 +150,10 @@ class Redis(Server):
                 "tls-key-file": self._certificates / "server-key.pem",
                 "tls-ca-cert-file": self._certificates / "authority.pem",
             }
-        return [part for name, value in options.items() for part in (f"--{name}", f"{value}")]
+        return [
+            *(part for name, value in options.items() for part in (f"--{name}", f"{value}")),
+            *self.options,
+        ]
 
     def _answers(self) -> bool:
         try:
@@ -265,7 +272,15 @@ class Zookeeper(Server):
         paths = [str(path) for name in names.split() for path in jars.glob(f"{name}.jar")]
         server = f"org.apache.zookeeper.server.{self.main}"
         quick = ["-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]  # to start, not to run
-        return [*quick, "-cp", os.pathsep.join(paths), server, str(config)]
+        return [
+            *quick,
+            "-Dzookeeper.enforceQuota=true",
+            *self.options,
+            "-cp",
+            os.pathsep.join(paths),
+            server,
+            str(config),
+        ]
 
     def _ask(self, call: Callable[[KazooClient], Any]) -> Any:
         client = KazooClient(f"127.0.0.1:{self._port}", timeout=10)

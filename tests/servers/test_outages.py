@@ -156,6 +156,26 @@ def test_clients_go_on_with_a_server_that_has_lost_its_data(mortal: Server) -> N
             seen.result()
 
 
+@pytest.mark.parametrize("kind", ["redis", "zookeeper"])
+@pytest.mark.parametrize("has_read", [False, True])
+def test_a_watch_raises_although_new_changes_have_reused_the_lost_revisions(
+    servers: Callable[[str], Server], kind: str, has_read: bool
+) -> None:
+    server = servers(kind)
+    server.clear()
+    with coterie.connect(server.url, timeout=30) as client:
+        client.kv["a"] = b"old"
+        with client.watch("a") as watch:
+            if has_read:
+                client.kv["a"] = b"seen"
+                next(watch)
+            server.clear()
+            for number in range(5):
+                client.kv["a"] = b"%d" % number
+            with pytest.raises(coterie.StoppedError, match="lost data"):
+                next(watch)
+
+
 def test_an_observer_of_an_election_continues_after_an_outage(mortal: Server) -> None:
     with (
         coterie.connect(mortal.url, timeout=1) as one,
@@ -296,29 +316,6 @@ class TestRedis:
             client.config_set(name.replace("_", "-"), value)
         return client
 
-    def test_a_server_that_evicts_locks_is_refused(self, server: Server) -> None:
-        self.settings(server, maxmemory="50mb", maxmemory_policy="volatile-lru")
-        try:
-            with (
-                coterie.connect(server.url) as client,
-                pytest.raises(coterie.ConfigError, match="maxmemory-policy noeviction"),
-            ):
-                client.lock("job").acquire()
-        finally:
-            self.settings(server, maxmemory=0, maxmemory_policy="noeviction")
-
-    def test_a_server_that_hides_whether_it_evicts_causes_a_warning(
-        self, server: Server, caplog: pytest.LogCaptureFixture
-    ) -> None:
-        client = self.settings(server)
-        client.acl_setuser("app", enabled=True, passwords=["+pw"], keys=["*"], commands=["+@all", "-info"])
-        try:
-            with coterie.connect(server.url.replace("//", "//app:pw@")) as other, other.lock("job"):
-                pass
-        finally:
-            client.acl_deluser("app")
-        assert "it may delete locks" in caplog.text
-
     def test_a_busy_server_is_retried_and_a_full_one_raises(self, server: Server) -> None:
         client = self.settings(server, busy_reply_threshold=100)
         slow = "local t = redis.call('TIME')[1] + 2; while redis.call('TIME')[1] + 0 < t do end"
@@ -332,14 +329,14 @@ class TestRedis:
                 with pytest.raises(coterie.QuotaError):
                     ours.kv["a"] = b"2"
                 # A deletion works, also one that is sent again after a lost answer.
-                keys, delete = redis_keys._KEYS, [0, 1, "delete", "a", "", 0]
+                keys, delete = redis_keys._KEYS, [redis_keys.HISTORY_BYTES, 0, 1, "delete", "a", "", 0]
                 assert ours._core.run(redis_keys._COMMIT, 30, keys, ["again", 1, *delete])[1] == [1]
             finally:
                 self.settings(server, maxmemory=0)
 
     def test_a_late_copy_of_a_repeated_change_does_nothing(self, server: Server) -> None:
         """The first copy was on its way so long that the client has sent the change again."""
-        put = [0, 1, "put", "a", "old", 0]
+        put = [redis_keys.HISTORY_BYTES, 0, 1, "put", "a", "old", 0]
         with coterie.connect(server.url, timeout=30) as client:
             core, seen = client._core, client.kv.put("a", "older")
             keys = [b"coterie:" + name for name in (b"names", b"keys", b"revision", b"changes", b"written")]

@@ -8,9 +8,9 @@ import redis
 import coterie
 from support.ports import free_ports
 
-# The rules that the manual gives, without the optional `+info`.
-READER = "%R~coterie:* +@read +eval +evalsha +select +hello"
-WRITER = "~coterie:* +@read +@write +eval +evalsha +select +ping"
+# The rules that the manual gives.
+READER = "%R~coterie:* +@read +eval +evalsha +select +hello +info"
+WRITER = "~coterie:* +@read +@write +eval +evalsha +select +hello +info +ping +time"
 
 
 @pytest.fixture
@@ -67,7 +67,12 @@ def test_a_reader_can_make_every_read_and_no_write(connect, admin):
 
 @pytest.mark.parametrize(
     "rules",
-    ["~* +@all -@read", "~* +@all -@scripting", "~other:* +@all", "~* +@read +@scripting +select -hget"],
+    [
+        "~* +@all -@read",
+        "~* +@all -@scripting",
+        "~other:* +@all",
+        "~* +@read +@scripting +select +info -hget",
+    ],
 )
 def test_a_missing_right_is_an_auth_error(connect, rules):
     with connect("user", rules) as client:

@@ -12,7 +12,15 @@ from typing import TYPE_CHECKING, TypeVar
 from coterie._base.system.clocks import now
 from coterie._cluster.backends.core import Backend
 from coterie._cluster.backends.tls import hidden_refusal
-from coterie.exceptions import AuthError, OverloadedError, StoppedError, UnavailableError, UnknownOutcomeError
+from coterie.exceptions import (
+    AuthError,
+    ConfigError,
+    CoterieError,
+    OverloadedError,
+    StoppedError,
+    UnavailableError,
+    UnknownOutcomeError,
+)
 
 if TYPE_CHECKING:
     import logging
@@ -104,20 +112,29 @@ class Server(Backend):
                     sent = True
                     call = resend or call
                 if now() + PAUSE >= until or (sent and not repeatable):
-                    if changes and sent:
-                        raise UnknownOutcomeError(f"no answer came in time: {error}") from error
-                    if isinstance(error, Overloaded):
-                        raise OverloadedError(f"{self._shown} is overloaded: {error}") from error
-                    raise UnavailableError(f"no server answers at {self._shown}: {error}") from error
+                    raise self._timed_out(error, may_have_changed=changes and sent) from error
                 time.sleep(PAUSE)
                 # The server may only be slow, so later attempts get all the time that is left.
                 limit = inf
+            except (AuthError, ConfigError) as error:
+                # These errors mean that nothing has changed, which is not known of the earlier attempt.
+                if changes and sent:
+                    raise UnknownOutcomeError(f"an answer was lost, and then: {error}") from error
+                raise
             else:
                 # The server answered, so it must have accepted the certificate.
                 self._is_doubtful = False
                 if self._trouble is not None:
                     self._answered()
                 return answer
+
+    def _timed_out(self, error: NoAnswer, *, may_have_changed: bool) -> CoterieError:
+        """Return the exception for a request whose last attempt has failed with `error`."""
+        if may_have_changed:
+            return UnknownOutcomeError(f"no answer came in time: {error}")
+        if isinstance(error, Overloaded):
+            return OverloadedError(f"{self._shown} is overloaded: {error}")
+        return UnavailableError(f"no server answers at {self._shown}: {error}")
 
     def _check_open(self) -> None:
         if self.is_closed():

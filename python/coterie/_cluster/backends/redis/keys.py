@@ -8,23 +8,27 @@ is sent again, the script finds the id and does not repeat the change.
 from __future__ import annotations
 
 import contextlib
+import functools
 import secrets
 from collections.abc import Sequence
+from math import inf
 from typing import Any
 
 from coterie._base.system.clocks import now
 from coterie._cluster.backends.core import key_range, value_bytes
-from coterie._cluster.backends.records import RecordKeys, check_steps, condition, decode_record
-from coterie._cluster.backends.redis.server import BLOCK_MAX, EMPTY_WRITE, RedisServer
+from coterie._cluster.backends.records import RecordKeys, Revision, check_steps, condition, decode_record
+from coterie._cluster.backends.redis.server import BLOCK_MAX, RedisServer
 from coterie._cluster.backends.server import LARGE, NoAnswer
 from coterie._cluster.client.cores import Compare, PlainStep, RangeReply, TransactionReply
 from coterie._cluster.client.keys import encoded
 from coterie._cluster.client.values import Key, RawEntry
-from coterie.exceptions import RequestError, UnknownOutcomeError
+from coterie.exceptions import QuotaError, RequestError, UnknownOutcomeError
 
 #: The number of past revisions that a watch can still read, and the maximum size of their changes in bytes.
 HISTORY = 10_000
 HISTORY_BYTES = 100_000_000
+# The largest share of a server's `maxmemory` that the history takes.
+_HISTORY_SHARE = 0.1
 # The limits on what one script deletes: the number of keys, and the total size of their values in bytes.
 _DELETIONS = 1_000
 _DELETED_BYTES = 1_000_000
@@ -69,7 +73,7 @@ local at = 0
 local function argument() at = at + 1; return ARGV[at] end
 local function digits(number) return string.format('%.0f', number) end
 
-local id, seen = argument(), argument()
+local id, seen, history_size = argument(), argument(), tonumber(argument())
 if seen == '' then
     -- The first copy may arrive after a repeated one, from a connection that the client has given up.
     if redis.call('EXISTS', 'coterie:repeated:' .. id) == 1 then return redis.error_reply('LATE') end
@@ -77,6 +81,8 @@ else
     -- Start with a deletion. A full server refuses a script whose first write is `SET`, even one that deletes keys.
     ONLY_PRIMARY
     redis.call('SET', 'coterie:repeated:' .. id, '', 'PX', 600000)
+    -- If the server has lost data, the first copy may have an older revision than the client has seen.
+    if tonumber(seen) > tonumber(redis.call('GET', counter) or '1') then seen = 1 end
     local oldest = redis.call('XRANGE', changes, '-', '+', 'COUNT', 1)[1]
     for _, change in ipairs(redis.call('XRANGE', changes, digits(seen + 1), '+')) do
         if change[2][2] == id then return cmsgpack.unpack(change[2][4]) end
@@ -191,7 +197,7 @@ if #events > 0 then
     local length = redis.call('XLEN', changes)
     while length > 1 do
         local oldest = redis.call('XRANGE', changes, '-', '+', 'COUNT', 1)[1][2]
-        if total - tonumber(oldest[8] or total) <= HISTORY_SIZE then break end
+        if total - tonumber(oldest[8] or total) <= history_size then break end
         length = length - 1
         redis.call('XTRIM', changes, 'MAXLEN', length)
     end
@@ -202,15 +208,40 @@ return answer
 """
 )
 for _name, _value in {
-    "HISTORY_SIZE": HISTORY_BYTES,
     "HISTORY": HISTORY,
     "DELETIONS": _DELETIONS,
     "DELETED_BYTES": _DELETED_BYTES,
 }.items():
     _TRANSACTION = _TRANSACTION.replace(_name, str(_value))
 # A transaction that turns out to change nothing must also fail on a replica, where its conditions see stale values.
-_COMMIT = _TRANSACTION.replace("ONLY_PRIMARY", f"redis.call{EMPTY_WRITE}")
+# This deletion does nothing on a primary, because the key never exists.
+_COMMIT = _TRANSACTION.replace("ONLY_PRIMARY", "redis.call('DEL', 'coterie:none')")
 _READ_ONLY_TRANSACTION = _TRANSACTION.replace("ONLY_PRIMARY", "")
+
+# Drops the older half of the history, and returns 0 if there is nothing to gain. The latest revision always stays,
+# because watches and repeated changes tell from it what they have missed. If it is large, an empty one replaces it.
+_SHRINK = (
+    _LOCALS
+    + """
+local length = redis.call('XLEN', changes)
+if length > 1 then return redis.call('XTRIM', changes, 'MAXLEN', math.floor(length / 2)) end
+local latest = redis.call('XRANGE', changes, '-', '+')[1]
+if not latest or #latest[2][4] + #latest[2][6] < 10000 then return 0 end
+-- Delete first, because a full server refuses a script whose first write needs memory.
+redis.call('XTRIM', changes, 'MAXLEN', 0)
+local revision = string.format('%.0f-0', redis.call('INCR', counter))
+redis.call('XADD', changes, revision, 'id', '', 'answer', '', 'events', '', 'total', redis.call('GET', written))
+return 1
+"""
+)
+
+_CHANGE_ID = (
+    _LOCALS
+    + """
+local change = redis.call('XRANGE', changes, ARGV[1], ARGV[1])[1]
+return change and change[2][2] or false
+"""
+)
 
 _RANGE = (
     _LOCALS
@@ -241,8 +272,18 @@ class RedisKeys(RedisServer, RecordKeys):
     # The limits are needed because a running script blocks all other clients of the server.
     puts_at_once = 1_000
     bytes_at_once = 1_000_000
-    # The latest revision that this client has seen.
+    # The revision in the last answer. It goes back if the server loses data.
     _revision = 1
+
+    def run(self, script: str, limit: float, keys: Sequence[bytes], arguments: Sequence[object]) -> Any:
+        """Run a script that may change `keys`. If the server is full, the history makes room."""
+        while True:
+            try:
+                return self._evaluate(script, limit, (len(keys), *keys, *arguments), reads=False)
+            except QuotaError:
+                # Redis refuses only a script's first write, so nothing has changed.
+                if not self._evaluate(_SHRINK, limit, (len(_KEYS), *_KEYS), reads=False):
+                    raise
 
     def entry(self, key: Key, revision: int | None, timeout: float) -> RawEntry | None:
         self._refuse_history(revision)
@@ -256,7 +297,7 @@ class RedisKeys(RedisServer, RecordKeys):
         what = "count" if count_only else "keys" if keys_only else "all"
         arguments = [*_bounds(*key_range(start, end, prefix=prefix)), limit or -1, int(descending), what]
         listed, count, present = self.ask(lambda limit: self.read(_RANGE, limit, arguments), timeout)
-        self._revision = max(self._revision, present)
+        self._revision = present
         entries = [decode_record(*pair) for pair in zip(listed[::2], listed[1::2], strict=True)]
         return entries, bool(limit) and count > limit, count, present
 
@@ -272,12 +313,12 @@ class RedisKeys(RedisServer, RecordKeys):
         for steps in (success, failure):
             arguments += [len(steps), *_steps(steps)]
         if all(kind == "get" for kind, _, _ in (*success, *failure)):
-            arguments = [b"", b"", *arguments]  # a read needs no id, because it may be repeated
+            arguments = [b"", b"", 0, *arguments]  # a read needs no id, because it may be repeated
             reply = self.ask(lambda limit: self.read(_READ_ONLY_TRANSACTION, limit, arguments), timeout)
         else:
             reply = self._commit_once(arguments, timeout)
         succeeded, results, revision = reply
-        self._revision = max(self._revision, revision)
+        self._revision = revision
         decoded: list[Any] = []
         for (kind, _, _), result in zip(success if succeeded else failure, results, strict=True):
             if kind == "get":
@@ -294,13 +335,15 @@ class RedisKeys(RedisServer, RecordKeys):
 
         # Searching the history is slow, so `since` is passed only on a retry.
         def send(limit: float, since: int | bytes = b"") -> Any:
-            return self.run(_COMMIT, limit, _KEYS, [id, since, *arguments])
+            room = _history_size(self.memory_limit)
+            return self.run(_COMMIT, limit, _KEYS, [id, since, room, *arguments])
 
         until = now() + timeout
         size = sum(len(part) for part in arguments if isinstance(part, bytes))
         try:
             # A large request gets only one attempt, so send a PING first to detect and replace a dead connection.
-            if size > LARGE:
+            # A client's first request also needs the server's memory limit, which it learns when it connects.
+            if size > LARGE or self.memory_limit is None:
                 self.ask(lambda limit: self._execute(limit, "PING"), timeout)
             return self.ask(
                 send, until - now(), changes=True, size=size, resend=lambda limit: send(limit, seen)
@@ -324,7 +367,11 @@ class RedisKeys(RedisServer, RecordKeys):
             total += abs(count)
         return total
 
-    def changes_after(self, revision: int, seconds: float) -> list[tuple[int, bytes]]:
+    def change_id(self, revision: int, timeout: float) -> bytes | None:
+        id: bytes | None = self.ask(lambda limit: self.read(_CHANGE_ID, limit, [revision]), timeout)
+        return id
+
+    def changes_after(self, revision: int, seconds: float) -> list[Revision]:
         block = min(seconds, BLOCK_MAX)
         # For `BLOCK`, 0 means no limit.
         question = ("XREAD", "COUNT", 100, "BLOCK", max(1, round(1000 * block)), "STREAMS", _CHANGES)
@@ -338,8 +385,14 @@ class RedisKeys(RedisServer, RecordKeys):
             return []
         # The answer is a mapping with protocol RESP3, and a list of pairs with RESP2.
         [changes] = answer.values() if isinstance(answer, dict) else [part for _, part in answer]
-        # `fields` alternates names and values, so index 5 is the value of the third field, "events".
-        return [(int(id.partition(b"-")[0]), fields[5]) for id, fields in changes]
+        # `fields` alternates names and values, so index 1 has the value of "id", and index 5 that of "events".
+        return [Revision(int(id.partition(b"-")[0]), fields[1], fields[5]) for id, fields in changes]
+
+
+@functools.lru_cache
+def _history_size(memory_limit: int | None) -> bytes:
+    """Return the maximum size of the history on a server, as an argument of the script."""
+    return b"%d" % min(HISTORY_BYTES, (memory_limit or inf) * _HISTORY_SHARE)
 
 
 def _bounds(low: bytes, high: bytes | None) -> tuple[bytes, bytes]:

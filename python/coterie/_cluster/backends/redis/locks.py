@@ -22,12 +22,24 @@ from coterie._cluster.client.keys import encoded
 from coterie._cluster.client.values import Key, RawEntry
 
 # Returns the token as a string, or else the milliseconds that the current holder has left as an integer.
+# A token is at least the server's time in microseconds, so tokens grow even if the counter is lost or set back. Lua's
+# numbers are exact up to 2^53, which that time reaches in the year 2255.
 _ACQUIRE = """
 local held = redis.call('GET', KEYS[1])
 if held and string.sub(held, 1, #ARGV[1]) ~= ARGV[1] then
     return redis.call('PTTL', KEYS[1])
 end
-local token = held and string.match(held, '^%S+ (%d+)') or string.format('%.0f', redis.call('INCR', KEYS[2]))
+local token = held and string.match(held, '^%S+ (%d+)')
+if not token then
+    local time = redis.pcall('TIME')
+    if time.err then
+        -- This user may not run `TIME`. The id of a stream's entry has the time, too: take the end of its millisecond.
+        time = {0, string.match(redis.call('XADD', 'coterie:clock', '*', '', ''), '^%d+') * 1000 + 1000}
+        redis.call('DEL', 'coterie:clock')
+    end
+    token = string.format('%.0f', math.max((redis.call('GET', KEYS[2]) or 0) + 1, time[1] * 1000000 + time[2]))
+    redis.call('SET', KEYS[2], token)
+end
 redis.call('SET', KEYS[1], ARGV[1] .. ' ' .. token .. ' ' .. ARGV[3], 'PX', ARGV[2])
 return token
 """

@@ -107,14 +107,25 @@ class Commits(Background):
             if not waiting:
                 self._thread = None
                 return None
+        self._attempt(waiting)
+        return 0.0
+
+    def _attempt(self, waiting: list[Transaction]) -> None:
         try:
             self._commit(waiting)
         except BaseException as error:  # noqa: BLE001 - the callers raise it
-            for each in waiting:
+            unanswered = [each for each in waiting if not each.answer.done()]
+            if isinstance(error, RequestError) and len(waiting) > 1:
+                # A refusal has changed nothing, and may concern only one transaction. So try each one alone.
+                for each in unanswered:
+                    each.is_sent = False
+                for each in unanswered:
+                    self._attempt([each])
+                return
+            for each in unanswered:
                 # If the outcome is unknown, only the sent transactions fail. The unsent ones are retried.
-                if not each.answer.done() and (each.is_sent or not isinstance(error, UnknownOutcomeError)):
+                if each.is_sent or not isinstance(error, UnknownOutcomeError):
                     each.answer.set_exception(error)
-        return 0.0
 
 
 class Batch:

@@ -10,25 +10,31 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import random
 import secrets
 import threading
 import time
 from abc import abstractmethod
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from coterie._base.system.clocks import now
 from coterie._cluster.backends.core import is_within, key_range
 from coterie._cluster.backends.keys import TooLargeError
-from coterie._cluster.backends.records import RecordKeys, check_steps, condition, decode_record
+from coterie._cluster.backends.records import (
+    RecordKeys,
+    Revision,
+    check_steps,
+    condition,
+    decode_record,
+    unpacked,
+)
 from coterie._cluster.backends.zookeeper.batch import BYTES_PER_KEY, Batch, Commits, Transaction, check_size
 from coterie._cluster.backends.zookeeper.server import Pending, ZookeeperServer, name_of, node_of
 from coterie._cluster.client.cores import Compare, PlainStep, RangeReply, TransactionReply
 from coterie._cluster.client.keys import encoded
 from coterie._cluster.client.values import Key, RawEntry
-from coterie.exceptions import RequestError, UnavailableError, UnknownOutcomeError
+from coterie.exceptions import CoterieError, RequestError, UnavailableError, UnknownOutcomeError
 
 if TYPE_CHECKING:
     from kazoo.client import KazooClient
@@ -44,7 +50,7 @@ if TYPE_CHECKING:
 HISTORY = 1_000
 # The number of nodes that are read at a time.
 _READ_BATCH = 100
-# The longest random wait, in seconds, before retrying a read that overlapped with a change.
+# Seconds before a watch retries a read that has failed.
 _PAUSE = 0.01
 # For this many seconds after a conflict, a client queues up with other writers before each commit.
 _CONTENTION_TIME = 5.0
@@ -59,6 +65,34 @@ class _Latest(NamedTuple):
 
     revision: int
     version: int
+
+
+class _Snapshot:
+    """The store at one revision, for a reader that needs several requests while other clients write.
+
+    ZooKeeper cannot read several nodes atomically. But each change in the history has the record that it replaced,
+    so whatever was read too late can be set back.
+    """
+
+    def __init__(self, revision: int) -> None:
+        self.revision = revision
+        #: The latest revision whose changes are known.
+        self.known = revision
+        #: The records at `revision` of the keys that have changed since. That of a missing key is empty.
+        self.replaced = dict[bytes, bytes]()
+
+    def names(self, listed: Iterable[bytes], low: bytes, high: bytes | None) -> set[bytes]:
+        """Return the keys in a range, given those that were `listed` before the latest known revision."""
+        changed = {name for name in self.replaced if is_within(name, low, high)}
+        return (set(listed) - changed) | {name for name in changed if self.replaced[name]}
+
+    def records(self, read: dict[bytes, bytes]) -> dict[bytes, bytes]:
+        """Return the records of keys, given those that were `read` before the latest known revision."""
+        return {name: self.replaced.get(name, record) for name, record in read.items()}
+
+
+class _OvertakenError(UnavailableError):
+    """The history no longer has the changes that were made during a read."""
 
 
 class _Notifications:
@@ -116,37 +150,57 @@ class ZookeeperKeys(ZookeeperServer, RecordKeys):
     def entry(self, key: Key, revision: int | None, timeout: float) -> RawEntry | None:
         self._refuse_history(revision)
         name = encoded(key)
-        record = self._records([name], timeout)[name]
+        nodes = self.read_linearizably(lambda client: self.get_all(client, [self._path_of(name)]), timeout)
+        record = self._decoded([name], nodes)[name]
         return decode_record(name, record) if record else None
 
     def range(self, *arguments: Any) -> RangeReply:
         start, end, prefix, limit, descending, keys_only, count_only, revision, timeout = arguments
         self._refuse_history(revision)
+        low, high = key_range(start, end, prefix=prefix)
         # Each request gets the full timeout, because reading many records may be slow.
         until = now() + timeout
+        self.confirm_leader(timeout)
         while True:
-            present = self._latest(timeout)
-            names = self._names(*key_range(start, end, prefix=prefix), timeout)
-            chosen = sorted(names, reverse=descending)[: limit or None]
-            records = dict[bytes, bytes]()
-            for at in range(0, 0 if count_only else len(chosen), _READ_BATCH):
-                records |= self._records(chosen[at : at + _READ_BATCH], timeout)
-            # ZooKeeper cannot read several nodes atomically. But every change updates the revision node, so if that
-            # node is unchanged, nothing has changed during the read.
-            if self._latest(timeout) == present:
-                entries = [decode_record(name, record) for name, record in records.items()]
+            snapshot = _Snapshot(self._latest(timeout).revision)
+            try:
+                listed = self._names(low, high, timeout)
+                self._catch_up(snapshot, timeout)
+                names = snapshot.names(listed, low, high)
+                chosen = [] if count_only else sorted(names, reverse=descending)[: limit or None]
+                records = dict[bytes, bytes]()
+                for at in range(0, len(chosen), _READ_BATCH):
+                    records |= self._records(chosen[at : at + _READ_BATCH], timeout)
+                    self._catch_up(snapshot, timeout)  # each time, because the history is short
+            except _OvertakenError:
+                if now() >= until:
+                    raise
+            else:
+                entries = [decode_record(*pair) for pair in snapshot.records(records).items()]
                 if keys_only:
                     entries = [(entry[0], b"", *entry[2:]) for entry in entries]
-                return entries, bool(limit) and len(names) > limit, len(names), present.revision
-            if now() >= until:
-                raise UnavailableError(
-                    f"{self._shown}: keys change too often to be read at one revision; try again, or read fewer keys"
+                return entries, bool(limit) and len(names) > limit, len(names), snapshot.revision
+
+    def _catch_up(self, snapshot: _Snapshot, timeout: float, latest: _Latest | None = None) -> None:
+        """Add the changes up to the `latest` revision to a snapshot."""
+        last = (latest or self._latest(timeout)).revision
+        while snapshot.known != last:
+            numbers = range(snapshot.known + 1, min(last, snapshot.known + _READ_BATCH) + 1)
+            nodes = self._nodes([f"{self._changes}/{number}" for number in numbers], timeout)
+            # There are no numbers if the servers have lost data.
+            if not nodes or None in nodes:
+                raise _OvertakenError(
+                    f"{self._shown}: the history of changes was discarded during the read; try again"
                 )
-            time.sleep(random.uniform(0, _PAUSE))  # noqa: S311 - so that clients do not retry at the same time
+            for change, _ in filter(None, nodes):
+                for key, _, before in unpacked(change[_ID_SIZE:]):
+                    snapshot.replaced.setdefault(key, before)
+            snapshot.known = numbers[-1]
 
     def delete(self, key: Key, prefix: bool, timeout: float) -> int:
         """Delete a key, or all keys with a prefix, and return the count. Many keys take several transactions."""
         if prefix:
+            self.confirm_leader(timeout)
             names = self._names(*key_range(key, None, prefix=True), timeout)
             if len(names) > _READ_BATCH:
                 return self._delete_each(names, timeout)
@@ -195,28 +249,18 @@ class ZookeeperKeys(ZookeeperServer, RecordKeys):
             self._commit_batch(waiting, until, turn)
 
     def _commit_batch(self, waiting: Sequence[Transaction], until: float, turn: RenewedHold | None) -> None:
-        # Read the revision before listing the keys under a prefix, so that a change during the listing is detected.
-        has_prefixes = any(is_prefix for each in waiting for _, is_prefix in each.touched())
-        earlier = self._latest(until - now()) if has_prefixes else None
-        names = set[bytes]()
-        accepted = list[Transaction]()
-        for each in waiting:
-            try:
-                names.update(self._touched(each, until))
-                accepted.append(each)
-            except TooLargeError as error:
-                each.answer.set_exception(error)
-        present, records = self._latest_records(list(names), until - now())
-        batch = Batch(present.revision, records, {name for name in records if self.is_lock(name)})
-        for each in accepted:
-            try:
-                if self._commits.claim(each) and not batch.add(each):
-                    # The batch is full, so this transaction and the later ones wait for the next batch.
-                    each.is_sent = False
-                    break
-            except RequestError as error:
-                each.answer.set_exception(error)
-        is_committed = earlier in (None, present) and self._try_commit(present, batch, until, turn)
+        accepted, present, records = self._read_for(waiting, until)
+        batch = self._batch_of(accepted, present.revision, records)
+        if batch.answers and not batch.history:
+            # No commit will check these results. So read again, from a confirmed leader and at one revision.
+            for each, _ in batch.answers:
+                each.is_sent = False
+            self.confirm_leader(until - now())
+            accepted, present, records = self._read_for([each for each, _ in batch.answers], until)
+            snapshot = _Snapshot(present.revision)
+            self._catch_up(snapshot, until - now())
+            batch = self._batch_of(accepted, present.revision, snapshot.records(records))
+        is_committed = not batch.history or self._try_commit(present, batch, until, turn)
         for each, answer in batch.answers:
             if is_committed:
                 each.answer.set_result(answer)
@@ -226,11 +270,50 @@ class ZookeeperKeys(ZookeeperServer, RecordKeys):
                 each.conflicted = True
                 self._contended_until = now() + _CONTENTION_TIME
 
+    def _read_for(
+        self, waiting: Sequence[Transaction], until: float
+    ) -> tuple[list[Transaction], _Latest, dict[bytes, bytes]]:
+        """Return the transactions that are not too large, the latest revision, and the records that they touch."""
+        ranges = [
+            key_range(key, None, prefix=True)
+            for each in waiting
+            for key, is_prefix in each.touched()
+            if is_prefix
+        ]
+        # Read the revision before listing the keys under a prefix, to find those that are added afterward.
+        snapshot = _Snapshot(self._latest(until - now()).revision) if ranges else None
+        names = set[bytes]()
+        accepted = list[Transaction]()
+        for each in waiting:
+            try:
+                names.update(self._touched(each, until))
+                accepted.append(each)
+            except TooLargeError as error:
+                each.answer.set_exception(error)
+        present, records = self._latest_records(list(names), until - now())
+        if snapshot is not None:
+            self._catch_up(snapshot, until - now(), present)
+            changed = [key for key in snapshot.replaced if any(is_within(key, *each) for each in ranges)]
+            records |= self._records([key for key in changed if key not in names], until - now())
+        return accepted, present, records
+
+    def _batch_of(
+        self, transactions: Sequence[Transaction], revision: int, records: dict[bytes, bytes]
+    ) -> Batch:
+        """Return a batch of as many transactions as fit, and answer those that are invalid."""
+        batch = Batch(revision, records, {name for name in records if self.is_lock(name)})
+        for each in transactions:
+            try:
+                if self._commits.claim(each) and not batch.add(each):
+                    # The batch is full, so this transaction and the later ones wait for the next batch.
+                    each.is_sent = False
+                    break
+            except RequestError as error:
+                each.answer.set_exception(error)
+        return batch
+
     def _try_commit(self, present: _Latest, batch: Batch, until: float, turn: RenewedHold | None) -> bool:
         """Commit a batch; return False if another client has changed the store first."""
-        # A read-only batch needs no commit, but its results are valid only if the revision has not changed.
-        if not batch.history:
-            return not batch.answers or self._latest(until - now()) == present
         id = secrets.token_bytes(_ID_SIZE)
 
         def commit(limit: float, *, is_resent: bool = False) -> tuple[bool, Any]:
@@ -239,12 +322,23 @@ class ZookeeperKeys(ZookeeperServer, RecordKeys):
         resend = functools.partial(commit, is_resent=True)
         timeout = max(0.0, until - now())
         is_resent, done = self.ask(commit, timeout, changes=True, size=batch.size, resend=resend)
-        if turn is not None and isinstance(done[1], self.errors.NoNodeError):
-            # The writers' lock (`turn`) expired with its session. That is not a conflict, so retry without the lock.
-            return self._try_commit(present, batch, until, None)
-        if any(isinstance(result, Exception) for result in done):
+        if isinstance(done[0], Exception):
             # A resent request may conflict with its own first attempt, if that succeeded but the response was lost.
-            return is_resent and self._has_committed(present.revision + 1, id)
+            if is_resent and self._has_committed(present, id):
+                return True
+            # The steps before the one that failed are reported as rolled back.
+            step, error = next(
+                each for each in enumerate(done) if not isinstance(each[1], self.errors.RolledBackError)
+            )
+            is_missing = isinstance(error, self.errors.NoNodeError)
+            if is_missing and turn is not None and step == 1:
+                # The writers' lock (`turn`) expired with its session. That is not a conflict, so retry without it.
+                return self._try_commit(present, batch, until, None)
+            # Only the revision and the locks, which come first, can have changed since they were read.
+            conditions = 1 + (turn is not None) + len(list(batch.locks()))
+            if isinstance(error, self.errors.BadVersionError) or (is_missing and step < conditions):
+                return False
+            raise self.refusal(error)
         if turn is not None:
             turn.was_freed()
         for number in range(present.revision + 1, batch.revision + 1):
@@ -261,14 +355,14 @@ class ZookeeperKeys(ZookeeperServer, RecordKeys):
         transaction.set_data(self._revision, b"%d" % batch.revision, present.version)
         if turn is not None:
             transaction.delete(turn.key.decode())
-        for number, changes in enumerate(batch.history, present.revision + 1):
-            # The id lets `_has_committed` recognize this request.
-            transaction.create(f"{self._changes}/{number}", id + changes)
         for lock, is_freed in batch.locks():
             if is_freed:
                 transaction.delete(self._path_of(lock))
             else:
                 transaction.check(self._path_of(lock), -1)
+        for number, changes in enumerate(batch.history, present.revision + 1):
+            # The id lets `_has_committed` recognize this request.
+            transaction.create(f"{self._changes}/{number}", id + changes)
         for key, after, before in batch.changes():
             path = self._path_of(key)
             if not after:
@@ -280,16 +374,19 @@ class ZookeeperKeys(ZookeeperServer, RecordKeys):
         pending: Pending = transaction.commit_async()
         return pending
 
-    def _has_committed(self, revision: int, id: bytes) -> bool:
-        """Return whether `revision` was created by this client's request with this `id`."""
-        path = f"{self._changes}/{revision}"
+    def _has_committed(self, present: _Latest, id: bytes) -> bool:
+        """Return whether the revision after `present` was created by this client's request with this `id`."""
         try:
-            change, _ = self.request(lambda client: client.get_async(path), self.timeout)
-        except (UnavailableError, self.errors.NoNodeError) as error:
-            raise UnknownOutcomeError(
-                f"an answer of {self._shown} was lost, and reading whether the change was made failed: {error!r}"
-            ) from error
-        return bool(change.startswith(id))
+            if self._latest(self.timeout) == present:
+                return False
+            if (found := self.change_id(present.revision + 1, self.timeout)) is not None:
+                return found == id
+            why: object = "its history no longer shows that"
+        except CoterieError as error:
+            why = error
+        raise UnknownOutcomeError(
+            f"an answer of {self._shown} was lost, and it is unknown whether the change was made: {why}"
+        )
 
     def _latest(self, timeout: float) -> _Latest:
         until = now() + timeout
@@ -330,7 +427,7 @@ class ZookeeperKeys(ZookeeperServer, RecordKeys):
             self._latest(until - now())  # this creates the node
 
     def _nodes(self, paths: list[str], timeout: float) -> list[_Node | None]:
-        nodes: list[_Node | None] = self.read(lambda client: _ParallelRead(self, client, paths), timeout)
+        nodes: list[_Node | None] = self.read(lambda client: self.get_all(client, paths), timeout)
         return nodes
 
     def _decoded(self, names: Sequence[bytes], nodes: Sequence[_Node | None]) -> dict[bytes, bytes]:
@@ -355,7 +452,11 @@ class ZookeeperKeys(ZookeeperServer, RecordKeys):
                 names.add(key)
         return names
 
-    def changes_after(self, revision: int, seconds: float) -> list[tuple[int, bytes]]:
+    def change_id(self, revision: int, timeout: float) -> bytes | None:
+        [node] = self._nodes([f"{self._changes}/{revision}"], timeout)
+        return None if node is None else node[0][:_ID_SIZE]
+
+    def changes_after(self, revision: int, seconds: float) -> list[Revision]:
         try:
             # Read the revision and set a watch in a single request, so that no change is missed.
             count = self.notifications.count
@@ -373,27 +474,12 @@ class ZookeeperKeys(ZookeeperServer, RecordKeys):
                 # Older changes were deleted already. The watch notices the gap, and raises `CompactedError`.
                 numbers = range(last - HISTORY + 1, last + 1)
             paths = [f"{self._changes}/{number}" for number in numbers]
-            nodes = self.request(lambda client: _ParallelRead(self, client, paths), self.timeout)
+            nodes = self.request(lambda client: self.get_all(client, paths), self.timeout)
         except (UnavailableError, self.errors.NoNodeError):
             time.sleep(min(seconds, _PAUSE))
             return []
-        return [(number, node[0][_ID_SIZE:]) for number, node in zip(numbers, nodes, strict=True) if node]
-
-
-class _ParallelRead:
-    """The contents and metadata of many nodes, requested in parallel. A missing node gives None."""
-
-    def __init__(self, keys: ZookeeperKeys, client: KazooClient, paths: list[str]) -> None:
-        self._errors = keys.errors
-        self._requests = [client.get_async(path) for path in paths]
-
-    def get(self, timeout: float) -> list[_Node | None]:
-        """Wait for all answers, and return them."""
-        until = now() + timeout
-        nodes: list[_Node | None] = []
-        for request in self._requests:
-            try:
-                nodes.append(request.get(timeout=max(0.01, until - now())))
-            except self._errors.NoNodeError:
-                nodes.append(None)
-        return nodes
+        return [
+            Revision(number, node[0][:_ID_SIZE], node[0][_ID_SIZE:])
+            for number, node in zip(numbers, nodes, strict=True)
+            if node
+        ]

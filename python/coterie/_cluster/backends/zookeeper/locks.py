@@ -10,6 +10,8 @@ import contextlib
 import secrets
 import threading
 from collections.abc import Iterator
+from functools import partial
+from math import inf
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from coterie._base.system.clocks import now
@@ -17,7 +19,9 @@ from coterie._cluster.backends.claims import Queues, Ticket
 from coterie._cluster.backends.core import next_wait, should_stop
 from coterie._cluster.backends.renewals import CLOSE_TIMEOUT, RenewedHold
 from coterie._cluster.backends.server import NoAnswer
+from coterie._cluster.backends.zookeeper.batch import BYTES_PER_KEY, check_size
 from coterie._cluster.backends.zookeeper.keys import ZookeeperKeys
+from coterie._cluster.backends.zookeeper.queues import CONTAINER, IdleQueues
 from coterie._cluster.backends.zookeeper.server import SESSION_TTL, node_of
 from coterie._cluster.client.keys import encoded
 from coterie._cluster.client.values import Entry, Key, RawEntry
@@ -68,6 +72,10 @@ class _Waiter(RenewedHold):
 
     def free(self, timeout: float) -> bool:
         return self._zookeeper.free(self.path, self.session, timeout)
+
+    def was_freed(self) -> None:
+        super().was_freed()
+        self._zookeeper.idle_queues.add(self.path.rpartition("/")[0])
 
 
 class _Joining(NamedTuple):
@@ -126,26 +134,42 @@ class _Ticket(Ticket):
         # queue until the session ends.
         if self._is_unsure and (node := self._find(session, limit)) is not None:
             return *node, None
+        # A queue that this client has just used probably still exists.
+        creates_queue = self._parent not in core.idle_queues
         while True:
             self._is_unsure = True
             self._asked = now()
             left = max(0.0, until - now())
             try:
-                made: _Node = core.send(self._join, left, session)
+                made: _Node = core.send(partial(self._join, session, creates_queue), left, session)
             except core.errors.NoNodeError:
-                # The queue does not exist yet, or a closing client has deleted it.
                 self._is_unsure = False
-                core.make(self._parent, left)
+                if creates_queue:
+                    self._make_queue(session, left)
+                creates_queue = True
             except NoAnswer as error:
                 self._is_unsure = error.sent
                 raise
             else:
                 return made
 
-    def _join(self, client: KazooClient) -> _Joining:
+    def _join(self, session: Session, creates_queue: bool, client: KazooClient) -> _Joining:
+        if creates_queue:
+            # The answer does not matter: if the queue is still missing, the next request fails.
+            session.create_container(self._parent, CONTAINER)
         path = f"{self._parent}/{self._mine}"
         creation = client.create_async(path, self.value, ephemeral=True, sequence=True, include_data=True)
         return _Joining(creation, client.get_children_async(self._parent))
+
+    def _make_queue(self, session: Session, timeout: float) -> None:
+        """Create the queue and its ancestors, or raise an exception that says why the servers refuse."""
+        core = self._zookeeper
+        until = now() + timeout
+        with contextlib.suppress(core.errors.NodeExistsError):
+            try:
+                core.request(lambda _: session.create_container(self._parent, CONTAINER), timeout, session)
+            except core.errors.NoNodeError:
+                core.make(self._parent.rpartition("/")[0], until - now())
 
     def _find(self, session: Session, timeout: float) -> tuple[str, ZnodeStat] | None:
         """Return the node that a request without an answer has created; None if there is none."""
@@ -170,6 +194,8 @@ class _Ticket(Ticket):
             session = self._zookeeper.session(self.ttl)
             if (node := self._find(session, timeout)) is not None:
                 self._zookeeper.free(node[0], session, timeout)
+            # The servers never delete a container that has not had a child.
+            self._zookeeper.idle_queues.add(self._parent)
 
 
 class ZookeeperCore(ZookeeperKeys, Queues):
@@ -177,17 +203,16 @@ class ZookeeperCore(ZookeeperKeys, Queues):
 
     def __init__(self, url: str, timeout: float, tls: object) -> None:
         super().__init__(url, timeout, tls)
-        # The queues that this client has used. It deletes them when it closes, if they are empty.
-        self._queues: set[str] = set()
+        self.idle_queues = IdleQueues(self)
 
     def _queue_of(self, name: bytes, *, elects: bool) -> bytes:
         """Return the path of the queue of a lock or an election."""
         return f"{self.root}/{'elections' if elects else 'locks'}/{node_of(name)}".encode()
 
     def _claim(self, name: bytes, value: bytes, ttl: float, *, elects: bool) -> Ticket:
-        queue = self._queue_of(name, elects=elects)
-        self._queues.add(queue.decode())
-        return _Ticket(self, queue, value, ttl)
+        # The servers would end the connection at each attempt, which looks like an outage.
+        check_size(3 * len(name) + len(value) + BYTES_PER_KEY)
+        return _Ticket(self, self._queue_of(name, elects=elects), value, ttl)
 
     def waiters(self, queue: bytes, timeout: float) -> list[Entry]:
         parent = queue.decode()
@@ -234,9 +259,12 @@ class ZookeeperCore(ZookeeperKeys, Queues):
             self.request(lambda client: client.delete_async(path), timeout, session)
         except self.errors.NoNodeError:
             return False
+        finally:
+            self.idle_queues.add(path.rpartition("/")[0])
         return True
 
     def holder(self, name: Key, timeout: float) -> RawEntry | None:
+        self.confirm_leader(timeout)
         for waiter in self.waiters(self._queue_of(encoded(name), elects=True), timeout):
             # The entry is None if the waiter has left in the meantime.
             if (entry := self.entry(waiter.key, None, timeout)) is not None:
@@ -245,9 +273,5 @@ class ZookeeperCore(ZookeeperKeys, Queues):
 
     def close(self) -> None:
         self.renewals.release_all()
-        # Skip the deletions during an outage, because each would wait for its whole timeout.
-        for parent in self._queues if self.trouble() is None else ():
-            # The deletion fails if other clients still have waiters in the queue.
-            with contextlib.suppress(self.errors.NoNodeError, CoterieError):
-                self.request(lambda client: client.delete_async(parent), CLOSE_TIMEOUT)  # noqa: B023 - called at once
+        self.idle_queues.delete(inf)
         super().close()

@@ -6,16 +6,16 @@ import contextlib
 import os
 import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from math import ceil, log
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 from urllib.parse import quote, unquote_to_bytes
 
 from coterie._base.address import Address, wrong_address
 from coterie._base.system.clocks import now
-from coterie._cluster.backends.server import SILENT, NoAnswer, Server
+from coterie._cluster.backends.server import SILENT, NoAnswer, Overloaded, Server
 from coterie._cluster.backends.tls import tls_files
-from coterie.exceptions import AuthError, ConfigError, RequestError
+from coterie.exceptions import AuthError, ConfigError, QuotaError, RequestError
 
 if TYPE_CHECKING:
     from kazoo.client import KazooClient
@@ -121,13 +121,32 @@ class ZookeeperServer(Server):
             return self._answer(call(session.client), until, limit, session)
         except self._lost as error:
             raise NoAnswer(repr(error), sent=True) from error
-        except (self.errors.NoAuthError, self.errors.AuthFailedError) as error:
-            raise AuthError(f"{self._shown} does not let this client in: {error!r}") from error
+        except self.errors.ThrottledOpError as error:
+            raise Overloaded("it throttles requests") from error
         except (self.errors.NoNodeError, self.errors.NodeExistsError):
             # Callers expect these errors as ordinary answers, so they are not treated as failures.
             raise
         except self.errors.ZookeeperError as error:
-            raise RequestError(f"{self._shown}: {error!r}") from error
+            raise self.refusal(error) from error
+
+    def refusal(self, error: Exception) -> RequestError:
+        """Return the exception for a request that the servers have refused with a kazoo `error`."""
+        errors = self.errors
+        if isinstance(
+            error, (errors.NoAuthError, errors.AuthFailedError, errors.SessionClosedRequireSaslError)
+        ):
+            return AuthError(
+                f"{self._shown} denies this client the permission ({error!r}); check the user and password in the address, and the ACLs under {self.root}"
+            )
+        if isinstance(error, errors.QuotaExceededError):
+            return QuotaError(
+                f"{self._shown}: the change would exceed the quota for {self.root}, which also counts the history of changes; raise it with ZooKeeper's setquota"
+            )
+        if isinstance(error, (errors.NoNodeError, errors.NodeExistsError, errors.NotEmptyError)):
+            return RequestError(
+                f"{self._shown}: another program has added or deleted nodes under {self.root} ({error!r}); undo that, or delete them all"
+            )
+        return RequestError(f"{self._shown} refuses the request: {error!r}")
 
     def _answer(self, pending: Pending, until: float, limit: float, session: Session) -> Any:
         """Wait for an answer until the deadline `until`, and then as long as data comes every `limit` seconds."""
@@ -147,11 +166,31 @@ class ZookeeperServer(Server):
         return self.ask(lambda limit: self.send(call, limit, session), timeout)
 
     def read(self, call: _Call, timeout: float, session: Session | None = None) -> Any:
-        """Return the answer to a request that sees all changes which were acknowledged before.
+        """Return the answer to a request that sees all changes which this server's leader has committed.
 
-        Without `sync`, a server answers from its own state, which may be behind the others.
+        Without `sync`, a server answers from its own state, which may be behind the others. But a leader that is cut off
+        also answers a `sync`. So a result for the user needs `read_linearizably`, or a commit that checks it.
         """
         return self.request(lambda client: _Synced(client.sync_async("/"), call(client)), timeout, session)
+
+    def read_linearizably(self, call: _Call, timeout: float) -> Any:
+        """Return the answer to a request that sees all changes which were acknowledged before."""
+
+        def send(client: KazooClient) -> Pending:
+            # A transaction needs a majority of the servers, even if its check fails. It needs no right to write.
+            transaction = client.transaction()
+            transaction.check(self.root, -1)
+            return _Synced(transaction.commit_async(), call(client))
+
+        return self.request(send, timeout)
+
+    def confirm_leader(self, timeout: float) -> None:
+        """Make the next calls of `read` see all changes which were acknowledged before."""
+        self.read_linearizably(lambda client: client.exists_async(self.root), timeout)
+
+    def get_all(self, client: KazooClient, paths: Iterable[str]) -> Pending:
+        """Request the contents and metadata of many nodes in parallel. A missing node gives None."""
+        return ParallelRequests([client.get_async(path) for path in paths], (self.errors.NoNodeError,))
 
     def make(self, path: str, timeout: float, value: bytes = b"") -> None:
         """Create a node and its parents, if they do not exist."""
@@ -177,8 +216,26 @@ def _end(sessions: dict[float, Session], process: int) -> None:
         sessions.popitem()[1].end()
 
 
+class ParallelRequests(NamedTuple):
+    """Requests that were sent together. One that fails with an `expected` error gives None."""
+
+    requests: list[Pending]
+    expected: tuple[type[Exception], ...]
+
+    def get(self, timeout: float) -> list[Any]:
+        """Wait for all answers, and return them."""
+        until = now() + timeout
+        answers = []
+        for request in self.requests:
+            try:
+                answers.append(request.get(timeout=max(0.01, until - now())))
+            except self.expected:
+                answers.append(None)
+        return answers
+
+
 class _Synced(NamedTuple):
-    """A `sync` and a following read, which were sent together."""
+    """A `sync` or a transaction, and a following read, which were sent together."""
 
     sync: Pending
     answer: Pending

@@ -12,6 +12,8 @@ from typing import Any
 
 from kazoo.client import KazooClient
 from kazoo.handlers.threading import SequentialThreadingHandler
+from kazoo.protocol.serialization import Create2
+from kazoo.security import OPEN_ACL_UNSAFE
 
 from coterie._base import fork_safe
 from coterie._base.system.clocks import now
@@ -80,6 +82,14 @@ class _Handler(SequentialThreadingHandler):  # type: ignore[misc] # kazoo has no
         return self.latest
 
 
+class _CreateContainer(Create2):  # type: ignore[misc] # kazoo has no types
+    """ZooKeeper's request `createContainer`, which kazoo lacks."""
+
+    type = 19
+    #: The `CreateMode` of a container.
+    MODE = 4
+
+
 class Session(logging.LoggerAdapter[logging.Logger]):
     """A session. It lasts, with its ephemeral nodes, for at least `ttl` seconds after the latest request.
 
@@ -143,6 +153,13 @@ class Session(logging.LoggerAdapter[logging.Logger]):
     def is_connected(self, timeout: float) -> bool:
         """Wait for a connection for at most `timeout` seconds, and return whether there is one."""
         return self._settled.wait(max(0.0, timeout)) and self.refused is None
+
+    def create_container(self, path: str, value: bytes) -> Any:
+        """Send a request for a node that the servers delete after its last child, and return the pending answer."""
+        pending = self._handler.async_result()
+        acl = self.client.default_acl or OPEN_ACL_UNSAFE
+        self.client._call(_CreateContainer(path, value, acl, _CreateContainer.MODE), pending)  # noqa: SLF001 - there is no public way
+        return pending
 
     def is_over(self) -> bool:
         """Return whether kazoo has given up for good."""
