@@ -606,13 +606,14 @@ def follow(balancer: Balancer[Backend], source: object, taken: Iterable[Backend]
 
 def resume(balancer: Balancer[Backend]) -> None:
     """Follow the service again in a forked child, and undo `_leave_parent`."""
-    for name in _FIRST_USES:
-        if getattr(vars(balancer).get(name), "func", None) is _first_use:
-            vars(balancer).pop(name, None)
     if (service := service_of(balancer)) is not None:
         asyncio = sys.modules.get("asyncio")
         is_in_loop = asyncio is not None and asyncio._get_running_loop() is not None  # noqa: SLF001 - unlike the public function, it returns None without a loop
         service._resume(waits=not is_in_loop)  # noqa: SLF001 - private because only balancers call it
+    # Only now, so that each use raises the error of a service that cannot be followed.
+    for name in _FIRST_USES:
+        if getattr(vars(balancer).get(name), "func", None) is _first_use:
+            vars(balancer).pop(name, None)
 
 
 def _leave_parent() -> None:

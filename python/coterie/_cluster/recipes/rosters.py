@@ -11,7 +11,6 @@ from math import inf
 from typing import Any, Protocol
 
 from coterie._base.address import without_password
-from coterie._base.warning import warn_caller
 from coterie._cluster.client.connections import origin_of
 from coterie._cluster.client.holds import checked_ttl
 from coterie._cluster.client.keys import prefix_of
@@ -142,15 +141,14 @@ class ServiceCopy(LocalCopy):
         return end
 
     def _take_inherited_balancers(self, *, is_blocking: bool) -> list[weakref.ref[Balancer]]:
-        """In a forked child, detach the balancers. Return them if the child can follow the service; otherwise warn."""
+        """In a forked child, detach and return the balancers. Raise an error if the child cannot follow the service."""
         if self._pid == os.getpid() or self._was_closed:
             return []
-        balancers = self.roster.take_balancers()
-        if not balancers or (is_blocking and origin_of(self.core) is not None):
-            return balancers
-        message = f"after a fork, this balancer no longer follows the service {self.name!r}; create it in the child, or from a client of coterie.connect"
-        warn_caller(message)
-        return []
+        if self.roster.balancers and not (is_blocking and origin_of(self.core) is not None):
+            raise StoppedError(
+                f"after a fork, this balancer cannot follow the service {self.name!r}: create it in the child, or from a client of coterie.connect, or from list(service) to keep fixed addresses"
+            )
+        return self.roster.take_balancers()
 
 
 class Roster:

@@ -157,7 +157,7 @@ def test_no_pickle_of_a_client_is_stored_in_the_cluster(client: Client, cluster:
 
 @pytest.mark.slow
 def test_balancers_follow_their_service_in_a_forked_child(cluster: coterie.Cluster) -> None:
-    assert run(cluster, "balance_in_child.py").count("no longer follows the service") == 1
+    assert run(cluster, "balance_in_child.py") == "127.0.0.1:3\n"
 
 
 @pytest.mark.slow

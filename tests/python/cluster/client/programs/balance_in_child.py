@@ -1,6 +1,6 @@
 import time
-import warnings
 
+import pytest
 from forking import in_child, name, settings
 
 import coterie
@@ -13,7 +13,8 @@ service.register("127.0.0.1:1")
 layered, hashed, proxied = Healthy(RoundRobin(service)), Hashed(Maglev(service)), RoundRobin(service)
 local = coterie.connect("memory:").service(name)
 local.register("127.0.0.1:3")
-stranded = RoundRobin(local)
+stranded, fixed = RoundRobin(local), RoundRobin(list(local))
+stranded_layer = Healthy(RoundRobin(local))
 
 
 def child():
@@ -22,9 +23,10 @@ def child():
         own.register("127.0.0.1:2")
         while {layered.pick(), layered.pick(), hashed.pick(1), *proxied.backends} != {"127.0.0.1:2"}:
             time.sleep(0.01)
-    with warnings.catch_warnings(record=True, action="always") as caught:
-        assert stranded.pick() == stranded.pick() == "127.0.0.1:3"
-    print(*(warning.message for warning in caught), flush=True)
+    for balancer in stranded, stranded, stranded_layer:
+        with pytest.raises(coterie.StoppedError, match="cannot follow the service"):
+            balancer.pick()
+    print(fixed.pick(), flush=True)
 
 
 in_child(lambda: in_child(child))
