@@ -133,7 +133,9 @@ def _be_greedy(client: Client, stop: threading.Event) -> None:
 
 def _entries(client: Client, revision: int | None) -> list[Entry]:
     """Return what a restore keeps: the keys with their values, revisions and versions."""
-    return [it for it in client.kv.range(revision=revision) if not it.lease and it.key not in OWN_KEYS]
+    own = client.kv.range(revision=revision)
+    recipes = client.kv.range("coterie/", revision=own.revision)
+    return [it for it in own + recipes if not it.lease and it.key not in OWN_KEYS]
 
 
 def _recipes(client: Client) -> tuple[Any, ...]:

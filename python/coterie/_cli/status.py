@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from coterie._cli._shared import Parser, complain, counted, dialer_of
 from coterie._cli.keys import client_of
+from coterie._cluster.client.keys import RECIPES
 from coterie._cluster.client.rules import ROLES_KEY
 from coterie._cluster.client.values import MemberInfo, Status
 from coterie._cluster.connect.interface_sync import Client
@@ -201,7 +202,7 @@ def _keys(client: Client) -> str:
     """Return the key count as text for the last line, or "" if roles may hide keys from this user."""
     try:
         client.kv.entry(ROLES_KEY)  # only administrators may read this key
-        return f"{counted(client.kv.count(), 'key')}, "
+        return f"{counted(client.kv.count() + client.kv.count(RECIPES), 'key')}, "
     except AuthError:
         return ""
 

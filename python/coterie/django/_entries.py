@@ -1,8 +1,8 @@
 """Reads and writes the entries of a cache. A `ttl` is in seconds, and infinity means that the key never expires.
 
-A stored value is a deadline, followed by a pickle. Only `Entries.increment` reads the deadline, because it must write the
-key again with the time that is left. The store's own answer would be one round trip late each time, and a busy
-counter would never expire.
+A stored value is a deadline, followed by a pickle. `Entries.increment` reads the deadline, because it must write the key
+again with the time that is left. The store's own answer would be one round trip late each time, and a busy counter would
+never expire. On etcd, every read checks the deadline, because etcd deletes a key seconds late.
 """
 
 from __future__ import annotations
@@ -44,32 +44,27 @@ class Entries:
         self._context = context
         self._kv = context.kv
         self._space = space
+        self._expires_late = not context.capabilities.has_members
 
     def get(self, key: bytes, default: object) -> object:
         """Return the value of a key, or `default`."""
         stored = self._kv.get(key)
-        return default if stored is None else _decode(stored)
+        return default if stored is None or self._is_expired(stored) else _decode(stored)
 
     def get_many(self, keys: Sequence[bytes]) -> dict[bytes, object]:
         """Return the values of those keys that exist."""
-        if len(keys) <= _SINGLE_READS_MAX:
-            return {key: _decode(stored) for key in keys if (stored := self._kv.get(key)) is not None}
-        values: dict[bytes, object] = {}
-        for at in range(0, len(keys), STEPS_MAX):
-            transaction = self._kv.transaction()
-            for key in keys[at : at + STEPS_MAX]:
-                transaction.get(key)
-            results = transaction.commit().results
-            values |= {each.key: _decode(each.value) for each in results if isinstance(each, Entry)}
-        return values
+        return {key: _decode(stored) for key, stored in self._read(keys) if not self._is_expired(stored)}
 
     def exists(self, key: bytes) -> bool:
-        """Return whether a key exists, without transferring its value."""
+        """Return whether a key exists. Members need not transfer its value."""
+        if self._expires_late:
+            return (stored := self._kv.get(key)) is not None and not self._is_expired(stored)
         return bool(self._kv.range(start=key, end=key + b"\0", keys_only=True))
 
     def add(self, key: bytes, value: object, ttl: float) -> bool:
         """Set a key unless it exists, and return whether it was absent."""
-        if self.exists(key):
+        # `_versions` deletes an expired key.
+        if next(self._versions(key), None) if self._expires_late else self.exists(key):
             return False
         return ttl <= 0 or self._swap(key, None, _encode(value, time.time() + ttl), ttl)
 
@@ -126,7 +121,10 @@ class Entries:
 
     def delete(self, key: bytes) -> bool:
         """Delete a key, and return whether it existed."""
-        return bool(self._kv.delete(key))
+        if not self._expires_late:
+            return bool(self._kv.delete(key))
+        entry, _ = self._kv.transaction().get(key).delete(key).commit().results
+        return isinstance(entry, Entry) and not self._is_expired(entry.value)
 
     def delete_many(self, keys: list[bytes]) -> None:
         """Delete keys."""
@@ -135,6 +133,21 @@ class Entries:
     def delete_prefix(self, prefix: bytes) -> None:
         """Delete all keys with a prefix."""
         self._kv.delete(prefix=prefix)
+
+    def _is_expired(self, stored: bytes) -> bool:
+        """Return whether the store still has a value although its deadline has passed."""
+        return self._expires_late and _DEADLINE.unpack_from(stored)[0] <= time.time()
+
+    def _read(self, keys: Sequence[bytes]) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the keys that the store has, with their stored values."""
+        if len(keys) <= _SINGLE_READS_MAX:
+            yield from ((key, stored) for key in keys if (stored := self._kv.get(key)) is not None)
+            return
+        for at in range(0, len(keys), STEPS_MAX):
+            transaction = self._kv.transaction()
+            for key in keys[at : at + STEPS_MAX]:
+                transaction.get(key)
+            yield from (each[:2] for each in transaction.commit().results if isinstance(each, Entry))
 
     def _write_increments(self, key: bytes, batch: Batch) -> list[Any]:
         """Apply increments in one write, and return the sum after each; None for each if the key does not exist."""
@@ -170,7 +183,7 @@ class Entries:
         return self._kv.compare_and_swap(key, expected, stored, ttl=ttl)
 
     def _versions(self, key: bytes) -> Iterator[Entry]:
-        """Yield a key's current entry for each try of a compare-and-swap, while the key exists."""
+        """Yield a key's current entry for each try of a compare-and-swap, while the key exists. Delete it if it is expired."""
         until = time.monotonic() + self._context.timeout
         conflicts = 0
         while (entry := self._kv.entry(key)) is not None:
@@ -179,7 +192,10 @@ class Entries:
                     f"other writers kept changing {key!r} for {self._context.timeout:g} seconds: "
                     "try again, or spread the writes over several keys"
                 )
-            yield entry
+            if not self._is_expired(entry.value):
+                yield entry
+            elif self._kv.compare_and_swap(key, entry, None):
+                return
             conflicts += 1
             time.sleep(secrets.SystemRandom().uniform(0, _BACKOFF_MAX))
 

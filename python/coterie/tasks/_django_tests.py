@@ -9,6 +9,7 @@ from typing import Any
 
 from django.test.runner import DiscoverRunner, ParallelTestSuite, RemoteTestResult, RemoteTestRunner
 
+from coterie._cluster.client.keys import RECIPES
 from coterie._cluster.connect.following import test_client
 from coterie._cluster.connect.interface_sync import Client, connect
 
@@ -38,7 +39,7 @@ def _replace_client(keys: Sequence[_Key] = ()) -> None:
 def _read_keys() -> list[_Key]:
     """Return the keys of the present store, in the order of their creation. Those of leases end with their client."""
     kv = _current[0].kv
-    entries = sorted(kv.range(), key=lambda entry: entry.create_revision)
+    entries = sorted([*kv.range(), *kv.range(RECIPES)], key=lambda entry: entry.create_revision)
     ttls = [kv.ttl(entry.key) if entry.lease else inf for entry in entries]
     pairs = zip(entries, ttls, strict=True)
     return [(entry.key, entry.value, ttl) for entry, ttl in pairs if ttl and (ttl < inf or not entry.lease)]

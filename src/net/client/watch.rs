@@ -50,6 +50,8 @@ struct WatchState {
     waiter: Option<BatchWaiter>,
     /// The events or the error that arrived while no caller was waiting.
     ready: Option<Result<EventBatch, ClientFailure>>,
+    /// The error that has ended the watch for good.
+    failure: Option<ClientFailure>,
     is_closed: bool,
 }
 
@@ -90,25 +92,40 @@ impl Client {
         watcher.ask_if_idle();
         // A simulated cluster is never restored, and its seeds depend on the number of requests.
         if let Some(from) = from.filter(|from| *from > self.inner.seen() + 1 && !self.is_simulated()) {
-            watcher.warn_if_ahead(from);
+            watcher.fail_if_ahead(from);
         }
         watcher
     }
 }
 
 impl Watcher {
-    /// Logs a warning if the cluster has not reached the revision before `from`. The caller may have saved it with
-    /// another cluster, or before a rollback.
-    fn warn_if_ahead(&self, from: Revision) {
+    /// Ends the watch with an error if the cluster has not reached the revision before `from`. The caller has then
+    /// saved it with another cluster, or before a rollback, and would miss the changes until that revision.
+    fn fail_if_ahead(self: &Arc<Self>, from: Revision) {
         let present = StoreQuery::Watch(WatchQuery { from: 0, wait: false, ..self.query.clone() });
+        let this = Arc::downgrade(self);
         self.inner.query(&present, Consistency::Lease, self.inner.now() + POLL, move |answer| {
-            if let Some(revision) = answer.ok().map(|answer| answer.revision).filter(|it| it + 1 < from) {
-                tracing::warn!(
-                    "a watch begins at revision {from}, but the cluster is only at revision {revision}, so the watch \
-                     skips the changes until then. If that revision is of another cluster, read the keys anew"
-                );
+            let Some(this) = this.upgrade().filter(|this| !locked(&this.progress).is_closed) else { return };
+            match answer {
+                Ok(StoreAnswer { revision, .. }) if revision + 1 < from => this.fail(ClientFailure::Stopped(format!(
+                    "the watch begins at revision {from}, but the cluster is only at revision {revision}: it has \
+                     lost data, or is another cluster. Read the keys anew, and watch from their revision + 1"
+                ))),
+                Err(ClientFailure::Unavailable(_)) => this.fail_if_ahead(from),
+                _ => {}
             }
         });
+    }
+
+    /// Gives an error to the waiting caller, and to all later ones.
+    fn fail(&self, failure: ClientFailure) {
+        let mut progress = locked(&self.progress);
+        progress.failure = Some(failure.clone());
+        let waiter = progress.waiter.take();
+        drop(progress);
+        if let Some(waiter) = waiter {
+            (waiter.done)(Err(failure));
+        }
     }
 
     /// Returns the client that the watch belongs to.
@@ -123,6 +140,9 @@ impl Watcher {
         if progress.is_closed {
             drop(progress);
             done(Ok(None));
+        } else if let Some(failure) = progress.failure.clone() {
+            drop(progress);
+            done(Err(failure));
         } else if let Some(ready) = progress.ready.take() {
             drop(progress);
             // Resume requesting events, in case a full buffer had paused the watch. After an error, the watch

@@ -463,9 +463,11 @@ def test_a_misspelled_attribute_of_a_task_raises_the_usual_error(tasks: Tasks) -
         tasks.task(abs).enque(-1)
 
 
-def test_the_mapping_of_all_keys_includes_the_jobs() -> None:
+def test_the_mapping_of_all_keys_leaves_out_the_jobs() -> None:
     with coterie.connect("memory:") as client:
         job = Tasks("shop", client).task(abs).enqueue(-1)
-        assert {key.partition(b"/")[0] for key in client.kv} == {b"coterie"}
+        assert list(client.kv) == []
         client.kv.clear()
+        assert job.status() == "waiting"
+        client.kv.delete(prefix="coterie/")
         assert job.status() == "unknown"

@@ -10,7 +10,10 @@ from typing import NoReturn
 
 from coterie._base.system.clocks import now
 from coterie._cluster.client.cores import PRESENT, Core, RangeReply, StoppableCore, WatchCore
-from coterie._cluster.client.keys import encoded, prefix_end
+from coterie._cluster.client.keys import (
+    encoded,
+    key_range as key_range,  # noqa: PLC0414 - the backends import it from here
+)
 from coterie._cluster.client.values import Key, RawEvent, Value
 from coterie.exceptions import RequestError, UnavailableError
 
@@ -30,14 +33,6 @@ def should_stop(until: float, stop: threading.Event | None) -> bool:
 def next_wait(until: float, stop: threading.Event | None) -> float:
     """Return how many seconds a caller may wait before it checks `should_stop` again."""
     return max(0.0, min(until - now(), inf if stop is None else STOP_EVERY))
-
-
-def key_range(start: Key, end: Key | None, *, prefix: bool) -> tuple[bytes, bytes | None]:
-    """Return a range's inclusive start key and exclusive end key. The end is None if the range is unbounded."""
-    low = encoded(start)
-    if prefix:
-        return low, prefix_end(low)
-    return low, None if end is None else encoded(end)
 
 
 def covered(key: Key, *, prefix: bool) -> tuple[bytes, bytes | None]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import threading
@@ -16,7 +17,8 @@ from coterie._cluster.client.cores import Capabilities, HoldState, WatchState
 from coterie._cluster.client.deadlocks import HeldLocks
 from coterie._cluster.client.holders import Labels
 from coterie._cluster.client.holds import Holds, checked_ttl, shown
-from coterie._cluster.client.values import Event, Key
+from coterie._cluster.client.keys import RECIPES
+from coterie._cluster.client.values import Entry, Key, RawEvent
 from coterie.exceptions import StoppedError
 
 _Core = TypeVar("_Core")
@@ -236,9 +238,13 @@ class BaseLease(Requester[_Core], Generic[_Core, _H]):
 class BaseWatch(Generic[_W]):
     """The base class of `Watch`."""
 
-    def __init__(self, core: _W) -> None:
+    def __init__(self, core: _W, *, skips_recipes: bool = False) -> None:
         self._core = core
-        self._ready: deque[Event] = deque()
+        self._skips_recipes = skips_recipes
+        # The events that the reader has not seen. They stay after `close`, because they determine `next_revision`.
+        self._ready: deque[RawEvent] = deque()
+        self._is_closed = False
+        self._closed_at: int | None = None
 
     @property
     def next_revision(self) -> int | None:
@@ -246,13 +252,24 @@ class BaseWatch(Generic[_W]):
 
         If only some events of a revision were read, the new watch repeats all events of that revision.
         """
-        # The core's `next_revision` is already past the buffered events, which the reader has not seen yet.
-        return self._ready[0].revision if self._ready else self._core.next_revision
+        # The core's `next_revision` is already past the buffered events.
+        with contextlib.suppress(IndexError):
+            return Entry(*self._ready[0][1]).mod_revision
+        return self._closed_at if self._is_closed else self._core.next_revision
 
     def close(self) -> None:
-        """End the watch. A caller that waits for its events stops waiting."""
+        """End the watch. A caller that waits for its events stops waiting. `next_revision` stays valid."""
+        if not self._is_closed:
+            # Closing the core drops its own buffer. In a forked child, the core has no position.
+            with contextlib.suppress(StoppedError):
+                self._closed_at = self._core.next_revision
+            self._is_closed = True
         self._core.close()
-        self._ready.clear()
+
+    def _buffer(self, batch: list[RawEvent]) -> None:
+        if self._skips_recipes:
+            batch = [event for event in batch if not event[1][0].startswith(RECIPES)]
+        self._ready.extend(batch)
 
     def __repr__(self) -> str:
         start = "now on" if self.next_revision is None else f"revision {self.next_revision} on"

@@ -39,7 +39,7 @@ class BaseClient(ClientState[Core, Lock]):
 
     def __init__(self, url: str, core: Core, timeout: float, capabilities: Capabilities) -> None:
         super().__init__(url, core, timeout, capabilities)
-        self.kv = KeyValue(core, timeout)
+        self.kv = KeyValue(core, timeout, has_members=capabilities.has_members)
 
     def _context(self) -> Context:
         return Context(self._core, self.kv, self._timeout, self._capabilities, self._labels)

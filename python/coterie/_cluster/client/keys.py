@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import Any, Self
 from urllib.parse import quote
 
 from coterie._cluster.client.arguments import checked_name, text
@@ -12,6 +12,24 @@ from coterie.exceptions import ConfigError
 
 #: A key range: (start, end, is_prefix). If `is_prefix` is true, `start` is a prefix.
 Bounds = tuple[Key, Key | None, bool]
+#: The prefix of all keys of recipes. A range includes these keys only if it starts among them.
+RECIPES = b"coterie/"
+_AFTER_RECIPES = b"coterie0"
+
+
+class KeySpan(bytes):
+    """The keys from this one to `end` (exclusive). A core's deletions take it in place of a prefix."""
+
+    end: bytes | None
+
+    def __new__(cls, start: bytes, end: bytes | None = None) -> Self:
+        span = super().__new__(cls, start)
+        span.end = end
+        return span
+
+    def bounds(self) -> Bounds:
+        """Return the span as a core's reads take it."""
+        return bytes(self), self.end, False
 
 
 def prefix_of(kind: str, name: str) -> str:
@@ -64,6 +82,25 @@ def range_arguments(prefix: Key, start: Key | None, end: Key | None) -> Bounds:
     first = encoded(prefix)
     ends = [key for key in (prefix_end(first), None if end is None else encoded(end)) if key is not None]
     return max(first, encoded(start or b"")), min(ends, default=None), False
+
+
+def key_range(start: Key, end: Key | None, *, prefix: bool) -> tuple[bytes, bytes | None]:
+    """Return a range's inclusive start key and exclusive end key. The end is None if the range is unbounded."""
+    if isinstance(start, KeySpan):
+        return bytes(start), start.end
+    low = encoded(start)
+    if prefix:
+        return low, prefix_end(low)
+    return low, None if end is None else encoded(end)
+
+
+def around_recipes(start: Key, end: Key | None, is_prefix: bool) -> list[KeySpan]:
+    """Return the parts of a range before and after the keys of recipes; none if it need not leave those keys out."""
+    low, high = key_range(start, end, prefix=is_prefix)
+    if low >= RECIPES or (high is not None and high <= RECIPES):
+        return []
+    before = KeySpan(low, RECIPES)
+    return [before, KeySpan(_AFTER_RECIPES, high)] if high is None or high > _AFTER_RECIPES else [before]
 
 
 def keys_after(last: bytes, bounds: Bounds, *, descending: bool) -> Bounds:

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from typing import Any, SupportsIndex, TypeVar, overload
@@ -12,12 +13,23 @@ from coterie._cluster.client.bases import Requester
 from coterie._cluster.client.connections import Origin, origin_of
 from coterie._cluster.client.cores import Core, Step, swap_condition
 from coterie._cluster.client.holds import checked_key_ttl
-from coterie._cluster.client.keys import chosen_keys, keys_after, pairs_of, range_arguments
+from coterie._cluster.client.keys import (
+    RECIPES,
+    Bounds,
+    around_recipes,
+    chosen_keys,
+    keys_after,
+    pairs_of,
+    range_arguments,
+)
 from coterie._cluster.client.transactions_sync import Transaction
 from coterie._cluster.client.values import Entries, Entry, Key, Value
-from coterie.exceptions import ConfigError
+from coterie.exceptions import ConfigError, RequestError
 
 _T = TypeVar("_T")
+
+# Backends delete up to this many keys on both sides of the recipes in one revision. More could block their servers.
+_DELETED_AT_ONCE = 1000
 
 
 class KeyValue(Requester[Core]):
@@ -25,6 +37,9 @@ class KeyValue(Requester[Core]):
 
     Keys and values may be str or bytes; the store returns bytes. All operations are linearizable: a read sees
     every write that was acknowledged before the read began.
+
+    Reads and deletions of ranges leave out locks. They include the keys of recipes, such as queues, jobs and shared
+    objects, only if their `prefix` or `start` begins with ``coterie/``.
 
     Each method takes a `timeout` in seconds, which replaces that of the client, and raises
 
@@ -41,6 +56,10 @@ class KeyValue(Requester[Core]):
     ...     print(client.kv.get("color"), client.kv.get("size"), client.kv.count("key-"))
     b'red' None 1000
     """
+
+    def __init__(self, core: Core, timeout: float, *, has_members: bool = True) -> None:
+        super().__init__(core, timeout)
+        self._has_members = has_members
 
     def put(
         self, key: Key, value: Value, *, ttl: float | timedelta | None = None, timeout: float | None = None
@@ -183,13 +202,50 @@ class KeyValue(Requester[Core]):
         """
         limit = None if limit is None else whole_number("limit", limit)
         revision = None if revision is None else whole_number("revision", revision)
-        entries = Entries()
         bounds = range_arguments(prefix, start, end)
+        wait = self._wait(timeout)
+        if not (spans := around_recipes(*bounds)):
+            return self._read(bounds, limit, descending, keys_only, revision, wait)
+        # A span may be refused although the whole range is not: a user may have the right to read only the other
+        # span, and Redis and ZooKeeper cannot read it at the other span's revision.
+        with contextlib.suppress(RequestError):
+            first, *others = spans[::-1] if descending else spans
+            entries = self._read(first.bounds(), limit, descending, keys_only, revision, wait)
+            for span in others if len(entries) != limit else ():
+                left = limit and limit - len(entries)
+                entries += self._read_at(entries.revision, span.bounds(), left, descending, keys_only, wait)
+            return entries
+        whole = self._read(bounds, None, descending, keys_only, revision, wait)
+        return Entries([each for each in whole if not each.key.startswith(RECIPES)][:limit], whole.revision)
+
+    def _read_at(
+        self, revision: int, bounds: Bounds, limit: int | None, descending: bool, keys_only: bool, wait: float
+    ) -> Entries:
+        """Read a range at a recent revision. A backend without old revisions refuses, unless nothing has changed since."""
+        try:
+            return self._read(bounds, limit, descending, keys_only, revision, wait)
+        except RequestError:
+            entries = self._read(bounds, limit, descending, keys_only, None, wait)
+            if entries.revision != revision:
+                raise
+            return entries
+
+    def _read(
+        self,
+        bounds: Bounds,
+        limit: int | None,
+        descending: bool,
+        keys_only: bool,
+        revision: int | None,
+        wait: float,
+    ) -> Entries:
+        """Read all pages of a range."""
+        entries = Entries()
         while True:
             # To the core, a limit of 0 means no limit. So if the caller passes `limit=0`, request only the count.
             left = 0 if limit is None else limit - len(entries)
             part, more, _, seen = self._core.range(
-                *bounds, left, descending, keys_only, limit == 0, revision, self._wait(timeout)
+                *bounds, left, descending, keys_only, limit == 0, revision, wait
             )
             entries += [Entry(*entry) for entry in part]
             # Read later pages at the first page's revision, so that concurrent writes do not affect the result.
@@ -202,14 +258,39 @@ class KeyValue(Requester[Core]):
     def count(self, prefix: Key = "", *, timeout: float | None = None) -> int:
         """Return the number of keys that begin with `prefix`."""
         wait = self._wait(timeout)
-        _, _, count, _ = self._core.range(prefix, None, True, 0, False, False, True, None, wait)
-        return count
+        if not (spans := around_recipes(prefix, None, True)):
+            return (self._count((prefix, None, True), None, wait))[0]
+        with contextlib.suppress(RequestError):  # as in `range`
+            total, revision = self._count(spans[0].bounds(), None, wait)
+            for span in spans[1:]:
+                count, seen = self._count(span.bounds(), None, wait)
+                total += count if seen == revision else (self._count(span.bounds(), revision, wait))[0]
+            return total
+        return len(self.range(prefix, keys_only=True, timeout=timeout))
+
+    def _count(self, bounds: Bounds, revision: int | None, wait: float) -> tuple[int, int]:
+        """Return the number of keys in a range, and the present revision."""
+        _, _, count, present = self._core.range(*bounds, 0, False, False, True, revision, wait)
+        return count, present
 
     def delete(
         self, key: Key | None = None, *, prefix: Key | None = None, timeout: float | None = None
     ) -> int:
         """Delete a key, or all keys that begin with `prefix`, and return how many keys were deleted."""
-        return self._core.delete(*chosen_keys(key, prefix), self._wait(timeout))
+        name, is_prefix = chosen_keys(key, prefix)
+        wait = self._wait(timeout)
+        if not is_prefix or not (spans := around_recipes(name, None, True)):
+            return self._core.delete(name, is_prefix, wait)
+        if self._has_members or self.count(name, timeout=timeout) <= _DELETED_AT_ONCE:
+            try:
+                steps: list[Step] = [("delete", span, True) for span in spans]
+                counts: list[int] = (self._core.transaction([], steps, [], wait))[1]
+                return sum(counts)
+            except RequestError:
+                if self._has_members:
+                    raise
+        # A backend splits a deletion that is too large for one transaction.
+        return sum([self._core.delete(span, True, wait) for span in spans])
 
     def compare_and_swap(
         self,

@@ -16,7 +16,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 from coterie import _coterie
 from coterie._base.system import sockets
 from coterie._cluster.client import cores, threads
-from coterie._cluster.client.values import Key, RawEvent, Value
+from coterie._cluster.client.values import Entry, Key, RawEvent, Value
 from coterie.exceptions import StoppedError, UnavailableError
 
 _P = ParamSpec("_P")
@@ -25,7 +25,9 @@ _Batch = list[RawEvent] | None
 
 # How many seconds a client keeps receiving responses to pending requests after it is closed.
 _LINGER = 1.0
-# The requests that change something on a backend's server.
+# Seconds after which an idle watch of a backend notes its position.
+_PROGRESS_INTERVAL = 10.0
+# The requests that change keys.
 _CHANGES = ("put", "put_expiring", "expire", "put_many", "delete", "compare_and_swap", "transaction")
 
 
@@ -93,19 +95,39 @@ class ClientCore(_Requests):
         super().__init__(compiled, timeout)
         self.compiled = compiled
         self._queue: _coterie.ClientQueue | None = None
+        self._changes: set[object] = set()
+        # The watches that do not know their first revision yet, by the futures of their starts.
+        self._starting: dict[asyncio.Future[None], _coterie.ClientWatch] = {}
 
     def awaitable(self, name: str) -> Callable[..., Awaitable[Any]]:
-        return functools.partial(self.ask, getattr(self.compiled, name))
+        method = getattr(self.compiled, name)
+        if name in _CHANGES:
+            self._changes.add(method)
+        return functools.partial(self.ask, method)
 
     def ask(self, method: Callable[..., _T], *arguments: object) -> Awaitable[_T]:
         """Call a compiled method, whose last argument is the timeout, and return a future of its answer."""
         loop = asyncio.get_running_loop()
         if loop is not self.loop or self._queue is None:
             self.expect()
+        if self._starting and method in self._changes:
+            return loop.create_task(self._change_later([*self._starting], method, *arguments))
         # Inline the common case of `expect` here, because a busy event loop spends most of its time in `ask`.
         future = loop.create_future()
         method(*arguments[:-1], (arguments[-1], self._queue, future))
         return future
+
+    async def _change_later(
+        self, starts: list[asyncio.Future[None]], method: Callable[..., _T], *arguments: Any
+    ) -> _T:
+        """Make a change once some watches have started. Otherwise it could overtake them, and they would miss it."""
+        _, pending = await asyncio.wait(starts, timeout=arguments[-1])
+        if pending:
+            raise UnavailableError("no quorum answered in time; the request had no effect")
+        queue, future = self.expect()
+        method(*arguments[:-1], (arguments[-1], queue, future))
+        result: _T = await future
+        return result
 
     def expect(self) -> tuple[_coterie.ClientQueue, asyncio.Future[Any]]:
         """Return the destination of an answer: the queue of the running event loop, and a new future."""
@@ -163,7 +185,13 @@ class ClientCore(_Requests):
         return None if hold is None else _CompiledHold(self, hold)
 
     def watch(self, key: Key, is_prefix: bool, start: int | None, previous: bool) -> _CompiledWatch:
-        return _CompiledWatch(self, self.compiled.watch(key, is_prefix, start, previous))
+        compiled = self.compiled.watch(key, is_prefix, start, previous)
+        watch = _CompiledWatch(self, compiled)
+        if start is None:
+            with contextlib.suppress(RuntimeError):  # no event loop runs yet
+                self._starting[watch.start()] = compiled
+                watch.start().add_done_callback(self._starting.pop)
+        return watch
 
     def watch_queue(self, name: Key, start: int | None) -> _CompiledWatch:
         return _CompiledWatch(self, self.compiled.watch_queue(name, start))
@@ -226,21 +254,39 @@ class _CompiledWatch:
     def __init__(self, core: ClientCore, compiled: _coterie.ClientWatch) -> None:
         self._core = core
         self._compiled = compiled
+        self._starting: asyncio.Future[None] | None = None
         # The future for a batch of events that has been requested but not yet read.
         self._late: asyncio.Future[_Batch] | None = None
+        # The position before that request, and whether its caller has left too late to cancel it.
+        self._asked_at: int | None = None
+        self._is_abandoned = False
 
     @property
     def next_revision(self) -> int | None:
-        return self._compiled.next_revision
+        if (late := self._late) is None or not (late.done() or self._is_abandoned):
+            return self._compiled.next_revision
+        # The compiled watch is past a batch that no caller has seen.
+        if late.done() and not (late.cancelled() or late.exception()) and (batch := late.result()):
+            return Entry(*batch[0][1]).mod_revision
+        return self._asked_at
+
+    def start(self) -> asyncio.Future[None]:
+        """Return a future that is done when the watch knows its first revision."""
+        if self._starting is None:
+            self._starting = self._core.start(self._compiled.begun)
+            self._starting.add_done_callback(_ignore_error)
+        return self._starting
 
     async def begun(self) -> None:
-        begun = self._core.start(self._compiled.begun)
-        try:
-            await asyncio.wait_for(begun, self._core.timeout)
-        except TimeoutError:
-            raise UnavailableError("the watch could not start in time: no quorum answered") from None
+        done, _ = await asyncio.wait([self.start()], timeout=self._core.timeout)
+        if not done:
+            raise UnavailableError("the watch could not start in time: no quorum answered")
+        self.start().result()
 
     async def next(self, timeout: float | None) -> _Batch:
+        if self._late is None:
+            self._asked_at = self._compiled.next_revision
+            self._is_abandoned = False
         future: asyncio.Future[_Batch] = self._late or self._core.start(self._compiled.next, None)
         self._late = future
         try:
@@ -254,6 +300,7 @@ class _CompiledWatch:
         except asyncio.CancelledError:
             if self._compiled.cancel():
                 self._late = None
+            self._is_abandoned = True
             future.add_done_callback(_ignore_error)  # the event loop may end before the next call
             raise  # a batch that is already on its way stays in `_late`, for the next call
         self._late = None
@@ -269,8 +316,8 @@ class BackendCore(_Requests):
     def __init__(self, backend: cores.StoppableCore, timeout: float) -> None:
         super().__init__(backend, timeout)
         self._backend = backend
-        # Write requests whose tasks were canceled, but whose threads are still running.
-        self._abandoned: set[asyncio.Future[object]] = set()
+        # Running calls that no task waits for: writes whose tasks were canceled, and the starts of watches.
+        self._unawaited: set[asyncio.Future[Any]] = set()
 
     def awaitable(self, name: str) -> Callable[..., Awaitable[object]]:
         method = getattr(self._backend, name)
@@ -280,9 +327,9 @@ class BackendCore(_Requests):
         return _in_thread(self._backend.close)
 
     async def _change(self, method: Callable[..., object], *arguments: object) -> object:
-        """Make a change, but only after all abandoned changes have ended, so that they cannot overwrite it."""
-        while self._abandoned:
-            await asyncio.wait(self._abandoned)
+        """Make a change after all unawaited calls, so that no earlier write overwrites it, and no watch misses it."""
+        while self._unawaited:
+            await asyncio.wait(self._unawaited)
         change = _in_thread(method, *arguments)
         try:
             # The thread cannot be stopped. Shield its future from cancellation, so that the future still reports when
@@ -290,10 +337,13 @@ class BackendCore(_Requests):
             return await asyncio.shield(change)
         except asyncio.CancelledError:
             if not change.done():
-                self._abandoned.add(change)
-                change.add_done_callback(self._abandoned.discard)
-                change.add_done_callback(_ignore_error)
+                self._run_before_changes(change)
             raise
+
+    def _run_before_changes(self, call: asyncio.Future[Any]) -> None:
+        self._unawaited.add(call)
+        call.add_done_callback(self._unawaited.discard)
+        call.add_done_callback(_ignore_error)
 
     async def acquire(
         self, name: Key, value: Value, ttl: float, wait: float | None, timeout: float, lock_kind: str = "lock"
@@ -328,7 +378,11 @@ class BackendCore(_Requests):
             first = threads.first_revision(self._backend, start, self.timeout)
             return self._backend.watch(key, is_prefix, first, previous)
 
-        return _BackendWatch(begin, start)
+        watch = _BackendWatch(begin, start)
+        if start is None:
+            with contextlib.suppress(RuntimeError):  # no event loop runs yet
+                self._run_before_changes(watch.start())
+        return watch
 
     def watch_queue(self, name: Key, start: int | None) -> _BackendWatch:
         return _BackendWatch(lambda: self._backend.watch_queue(name, start), start)
@@ -354,34 +408,39 @@ class _BackendHold:
 
 
 class _BackendWatch:
-    """A watch that begins when a task first waits for it."""
+    """A watch that begins in a thread, at the latest when a task first waits for it."""
 
     def __init__(self, begin: Callable[[], cores.WatchCore], start: int | None) -> None:
         self._begin = begin
-        self._start = start
+        # This lags behind the backend's watch, whose thread may have read a batch that no caller has seen.
+        self.next_revision = start
         self._watch: cores.WatchCore | None = None
         self._is_closed = False
-        # Prevents two watches from starting at once: a canceled task's thread may still be starting one when
-        # the next task tries.
-        self._beginning = threading.Lock()
+        self._starting: asyncio.Future[None] | None = None
         # The future for a batch of events that has been requested but not yet read.
         self._late: asyncio.Future[_Batch] | None = None
 
-    @property
-    def next_revision(self) -> int | None:
-        return self._start if self._watch is None else self._watch.next_revision
+    def start(self) -> asyncio.Future[None]:
+        """Begin the watch unless that is under way, and return the future of that call."""
+        if self._starting is None:
+            self._starting = _in_thread(self._open)
+        return self._starting
 
     async def begun(self) -> None:
         if self._watch is None and not self._is_closed:
-            await _in_thread(self._begin_once)
+            try:
+                await asyncio.shield(self.start())
+            except Exception:
+                self._starting = None  # the next call tries again
+                raise
 
-    def _begin_once(self) -> None:
-        with self._beginning:
-            if self._watch is None:
-                self._watch = self._begin()
+    def _open(self) -> None:
+        watch = self._begin()
+        self.next_revision = watch.next_revision
+        self._watch = watch
         # `close` may have been called in the meantime, when there was no watch to close yet.
         if self._is_closed:
-            self._watch.close()
+            watch.close()
 
     async def next(self, timeout: float | None) -> _Batch:
         await self.begun()
@@ -389,13 +448,20 @@ class _BackendWatch:
             return None
         # The thread waits with no timeout. If this call times out first, the next call gets the thread's events.
         if self._late is None:
-            self._late = _in_thread(self._watch.next, None)
+            self._late = _in_thread(self._read, self._watch)
         done, _ = await asyncio.wait([self._late], timeout=timeout)
         if not done:
             return []
         late = self._late
         self._late = None
-        return late.result()
+        if batch := late.result():
+            self.next_revision = self._watch.next_revision
+        return batch
+
+    def _read(self, watch: cores.WatchCore) -> _Batch:
+        while (batch := watch.next(_PROGRESS_INTERVAL)) == []:
+            self.next_revision = watch.next_revision
+        return batch
 
     def close(self) -> None:
         self._is_closed = True

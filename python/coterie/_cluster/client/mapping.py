@@ -17,8 +17,9 @@ _MISSING = object()
 class KeyValue(keyvalue_sync.KeyValue):
     """The key-value store of a cluster, ordered by key: the attribute `kv` of `coterie.client.Client`.
 
-    It is also a mutable mapping: ``dict(kv)`` and ``kv.pop("key")`` work. The mapping covers the whole store, so
-    iteration and `clear` include the keys of queues, jobs and shared objects, which begin with ``coterie/``.
+    It is also a mutable mapping: ``dict(kv)`` and ``kv.pop("key")`` work. The mapping leaves out locks, and the
+    keys of recipes such as queues, jobs and shared objects. So does a read or a deletion of a range, but it includes
+    recipes if its `prefix` or `start` begins with ``coterie/``.
 
     Keys and values may be str or bytes; the store returns bytes. All operations are linearizable: a read sees
     every write that was acknowledged before the read began.
@@ -41,7 +42,7 @@ class KeyValue(keyvalue_sync.KeyValue):
     """
 
     def keys(self) -> KeysView[bytes]:
-        """Return a view of all keys, in order, including those of queues and jobs."""
+        """Return a view of all keys, in order."""
         return KeysView(self)
 
     def values(self) -> list[bytes]:
@@ -81,7 +82,7 @@ class KeyValue(keyvalue_sync.KeyValue):
         return value
 
     def clear(self) -> None:
-        """Delete all keys, including those under ``coterie/``, which hold the queues, jobs and shared objects."""
+        """Delete all keys. Locks and recipes stay."""
         self.delete(prefix="")
 
     def __getitem__(self, key: Key) -> bytes:
@@ -100,7 +101,7 @@ class KeyValue(keyvalue_sync.KeyValue):
         return isinstance(key, (str, bytes)) and self.get(key) is not None
 
     def __iter__(self) -> Iterator[bytes]:
-        """Iterate over all keys, in order, including those of queues and jobs."""
+        """Iterate over all keys, in order."""
         # Read all keys up front, at one revision, so that the caller can change the store while iterating.
         return iter([entry.key for entry in self.range(keys_only=True)])
 

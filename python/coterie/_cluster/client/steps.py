@@ -11,7 +11,7 @@ from coterie._cluster.client.arguments import whole_number
 from coterie._cluster.client.bases import Requester
 from coterie._cluster.client.cores import Compare, Step, TransactionReply
 from coterie._cluster.client.holds import checked_key_ttl
-from coterie._cluster.client.keys import chosen_keys, frozen
+from coterie._cluster.client.keys import RECIPES, KeySpan, around_recipes, chosen_keys, frozen
 from coterie._cluster.client.values import Entry, Key, TransactionResult, Value
 from coterie.exceptions import ConfigError
 
@@ -46,8 +46,10 @@ class Steps:
         return self
 
     def delete(self, key: Key | None = None, *, prefix: Key | None = None) -> Self:
-        """Delete a key, or all keys that begin with `prefix`."""
-        self._steps.append(("delete", *chosen_keys(key, prefix)))
+        """Delete a key, or all keys that begin with `prefix`, as `KeyValue.delete` does."""
+        name, is_prefix = chosen_keys(key, prefix)
+        spans = around_recipes(name, None, True) if is_prefix else []
+        self._steps += [("delete", each, is_prefix) for each in spans or [name]]
         return self
 
     def get(self, key: Key) -> Self:
@@ -126,10 +128,12 @@ class Conditional(Steps, Requester[_Core]):
     def _result(self, reply: TransactionReply) -> TransactionResult:
         succeeded, raw_results, revision = reply
         steps = self._steps if succeeded else self._failure
-        results: list[Entry | int | None] = []
-        for (kind, *_), result in zip(steps, raw_results, strict=True):
-            if kind == "get":
+        results: list[Any] = []
+        for step, result in zip(steps, raw_results, strict=True):
+            if step[0] == "get":
                 results.append(Entry(*result[0]) if result else None)
+            elif step[0] == "delete" and _is_continuation(step):
+                results[-1] += result
             else:
                 results.append(result)
         return TransactionResult(succeeded, results, revision)
@@ -150,6 +154,11 @@ class Conditional(Steps, Requester[_Core]):
         return f"<{type(self).__name__}: conditions={len(self._compares)}; {steps}>"
 
 
+def _is_continuation(step: Step) -> bool:
+    """Return whether a step is the second half of a deletion that goes around the keys of recipes."""
+    return isinstance(step[1], KeySpan) and step[1] > RECIPES
+
+
 def _described(steps: list[Step]) -> str:
     """Return the operation and the key of each step. Values are left out, because they may be large or secret."""
-    return ", ".join(f"{step[0]} {step[1]!r}" for step in steps) or "nothing"
+    return ", ".join(f"{step[0]} {step[1]!r}" for step in steps if not _is_continuation(step)) or "nothing"

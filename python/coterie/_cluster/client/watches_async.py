@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from typing import Self
 
 from coterie._base.exports import public
@@ -41,11 +42,9 @@ class Watch(BaseWatch[WatchCore]):
         return self
 
     async def __anext__(self) -> Event:
-        while not self._ready:
-            if (batch := await self._core.next(None)) is None:
-                raise StopAsyncIteration
-            self._ready.extend(events_of(batch))
-        return self._ready.popleft()
+        if not await self._receive(None):
+            raise StopAsyncIteration
+        return events_of([self._ready.popleft()])[0]
 
     async def next_batch(self, timeout: float | None = None) -> list[Event]:
         """Return all buffered events, or else the next batch; an empty list if `timeout` seconds pass first.
@@ -57,14 +56,23 @@ class Watch(BaseWatch[WatchCore]):
         CompactedError
             If the history that comes next was discarded.
         """
-        if self._ready:
-            events = list(self._ready)
-            self._ready.clear()
-            return events
-        return events_of(await self._core.next(wait_timeout(timeout)) or [])
+        if not await self._receive(wait_timeout(timeout)):
+            return []
+        events = events_of([*self._ready])
+        self._ready.clear()
+        return events
+
+    async def _receive(self, timeout: float | None) -> bool:
+        """Wait until events are buffered, and return whether there are any to deliver."""
+        until = None if timeout is None or self._ready else time.monotonic() + timeout
+        while not (self._ready or self._is_closed) and (batch := await self._core.next(timeout)):
+            self._buffer(batch)
+            if until is not None and not self._ready and (timeout := until - time.monotonic()) <= 0:
+                break
+        return bool(self._ready) and not self._is_closed
 
     async def __aenter__(self) -> Self:
-        if self._core.next_revision is None:
+        if self.next_revision is None:
             # Wait until the watch has a start revision, so that it sees every later change from any client.
             await self._core.begun()
         return self

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, NoReturn
 
 from coterie._cluster.client.holds import shown
+from coterie._cluster.client.keys import RECIPES, around_recipes
 from coterie._cluster.client.values import Entries, Event, Key
 from coterie._cluster.recipes.copies import LocalCopy, Uncopied, View
 from coterie.exceptions import CoterieError
@@ -17,6 +18,7 @@ class MirrorView(View):
     def __init__(self, prefix: Key) -> None:
         self.prefix = prefix.encode() if isinstance(prefix, str) else prefix
         self._is_text = isinstance(prefix, str)
+        self._skips_recipes = bool(around_recipes(prefix, None, True))
         self.entries: dict[Key, bytes] = {}
 
     def install(self, entries: Entries) -> None:
@@ -24,6 +26,8 @@ class MirrorView(View):
 
     def apply(self, events: list[Event]) -> None:
         for event in events:
+            if self._skips_recipes and event.key.startswith(RECIPES):
+                continue
             if event.value is None:
                 self.entries.pop(self._name(event.key), None)
             else:

@@ -76,7 +76,7 @@ class Service(BaseService, Closing):
         """Add this process's address. The address is removed when the process exits or the client is closed.
 
         If the registration expires during an outage, it is renewed automatically. If its key is deleted on
-        purpose, as by `delete` or ``kv.clear()``, it is not renewed.
+        purpose, it is not renewed.
         """
         self._follower.register(address)
 

@@ -56,9 +56,18 @@ pub(super) fn bytes(value: &Arg<'_>) -> PyResult<Bytes> {
 }
 
 /// Returns a range that covers just `key` or, if `prefix` is true, all keys that start with `key`.
+/// In place of a prefix, Python may pass a `KeySpan`: bytes with an attribute `end`.
 pub(super) fn keys(key: &Arg<'_>, prefix: bool) -> PyResult<KeyRange> {
-    let key = text(key)?;
-    Ok(if prefix { KeyRange::prefix(key) } else { KeyRange::One(key) })
+    let start = text(key)?;
+    if !prefix {
+        return Ok(KeyRange::One(start));
+    }
+    let span = key.is_instance_of::<PyBytes>().then(|| key.getattr_opt("end")).transpose()?;
+    Ok(match span.flatten() {
+        None => KeyRange::prefix(start),
+        Some(end) if end.is_none() => KeyRange::From(start),
+        Some(end) => KeyRange::Between(start, text(&end)?),
+    })
 }
 
 /// Reads a condition, `(what, comparison, key, prefix, expected)`.

@@ -149,12 +149,15 @@ def test_a_member_replaces_a_damaged_copy_of_its_clusters_identity(start, tmp_pa
     assert file.read_bytes() == intact
 
 
-def test_a_watch_from_a_revision_that_the_cluster_has_not_reached_warns(start, caplog):
+def test_a_watch_from_a_revision_that_the_cluster_has_not_reached_raises(start):
     with start("data") as member, coterie.connect(member.url, secret=SECRET, timeout=TIMEOUT) as client:
         revision = member.kv.put("color", "red")
-        with client.watch("", revision + 1), client.watch("", revision + 1000):
-            eventually(lambda: f"a watch begins at revision {revision + 1000}" in caplog.text)
-    assert caplog.text.count("a watch begins") == 1
+        with client.watch("", revision + 1) as right, client.watch("", revision + 1000) as ahead:
+            for _ in range(2):
+                with pytest.raises(coterie.StoppedError, match=f"begins at revision {revision + 1000}"):
+                    ahead.next_batch(TIMEOUT)
+            member.kv.put("color", "blue")
+            assert next(right).value == b"blue"
 
 
 @pytest.mark.slow

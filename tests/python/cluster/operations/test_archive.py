@@ -114,7 +114,7 @@ class Archive:
         assert main([*words, *(["--at", at] if at else [])]) == 0
         with coterie.Member("new", listen="127.0.0.1:0", data_dir=directory, secret=SECRET) as member:
             assert member.status().revision > self.member.status().revision
-            return {entry.key: entry.value for entry in member.kv.range()}
+            return {entry.key: entry.value for entry in member.kv.range() + member.kv.range("coterie/")}
 
 
 @pytest.fixture
@@ -143,7 +143,7 @@ def test_any_revision_and_any_time_can_be_restored(
         kv[f"key {number}"] = bytes([number]) * 700_000
         kv.delete(f"key {number - 1}")
         revision = archived.catch_up()
-        states[revision] = {entry.key: entry.value for entry in kv.range() if b"coterie/" not in entry.key}
+        states[revision] = {entry.key: entry.value for entry in kv.range()}
         if number == 1:
             moment, then = text_of(files_of(archived.location, "changes")[-1].time), revision
             # Killed without any warning, and started again.
@@ -311,7 +311,8 @@ def test_an_archive_outlasts_the_deletion_of_all_keys_and_ends_when_its_files_ar
     archived.start()
     archived.catch_up()
     archived.catch_up()
-    archived.member.kv.delete(prefix="")
+    archived.member.kv.clear()
+    archived.member.kv.delete(prefix="coterie/")
     eventually(lambda: "coterie/archive/place" in archived.member.kv)
     archived.catch_up()
     Path(archived.location).rename(f"{archived.location} moved")
@@ -459,7 +460,9 @@ def test_a_cluster_whose_store_is_full_is_archived(
                 archived.start()
                 archived.wait_for(member.status().revision)
                 assert archived.stop() == 0
-            assert archived.restored(tmp_path / "new").keys() == {entry.key for entry in member.kv.range()}
+            assert archived.restored(tmp_path / "new").keys() == {
+                entry.key for entry in member.kv.range() + member.kv.range("coterie/")
+            }
             archived.start()
             eventually(lambda: archived.log().count("store is full") == 3)
             make_room(member)
@@ -498,7 +501,8 @@ def test_an_archive_knows_its_cluster_after_all_keys_were_deleted_in_its_absence
     archived.start()
     archived.catch_up()
     archived.stop()
-    archived.member.kv.delete(prefix="")
+    archived.member.kv.clear()
+    archived.member.kv.delete(prefix="coterie/")
     archived.start()
     archived.catch_up()
 

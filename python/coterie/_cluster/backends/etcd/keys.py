@@ -2,33 +2,39 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from base64 import b64decode
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain, islice
 from typing import Any
 
 from coterie._base.system.clocks import now
-from coterie._cluster.backends.core import covered, key_range, value_bytes
+from coterie._cluster.backends.core import covered, is_within, key_range, value_bytes
+from coterie._cluster.backends.etcd.lock_keys import (
+    Range,
+    gaps,
+    is_lock_key,
+    key_question,
+    no_leases,
+    no_new_keys,
+    spares_locks,
+)
 from coterie._cluster.backends.etcd.server import EtcdServer, Json, text_of
 from coterie._cluster.backends.etcd.watch import EtcdWatch, decode_entry
-from coterie._cluster.backends.keys import Keys
+from coterie._cluster.backends.keys import Keys, TooLargeError
 from coterie._cluster.backends.records import condition
-from coterie._cluster.client.cores import PRESENT, Compare, PlainStep, RangeReply, TransactionReply
+from coterie._cluster.client.cores import PRESENT, STEPS_MAX, Compare, PlainStep, RangeReply, TransactionReply
 from coterie._cluster.client.keys import encoded
-from coterie._cluster.client.values import Key, RawEntry, Value
+from coterie._cluster.client.values import Entry, Key, RawEntry, Value
 from coterie.exceptions import AuthError, CompactedError
 
 # The maximum number of entries in one response.
 _PAGE = 10_000
+# How often a deletion by prefix is tried while keys that could be locks keep appearing in its range.
+_TRIES = 20
+_USE_DELETE = "use a longer prefix, or kv.delete(prefix=...) outside a transaction"
 
 _COMPARISONS = {"==": "EQUAL", "!=": "NOT_EQUAL", ">": "GREATER", "<": "LESS"}
 _TARGETS = {"value": "VALUE", "version": "VERSION", "create_revision": "CREATE", "mod_revision": "MOD"}
-
-
-def key_question(low: bytes, high: bytes | None) -> dict[str, str]:
-    """Return the request fields for the keys from `low` (inclusive) to `high` (exclusive)."""
-    if high in (b"", b"\0"):  # an empty range; in etcd these ends have special meanings
-        low = high = b"\1"
-    # etcd has no empty key, so "\0" is the lowest key. As the end of a range, "\0" means unbounded.
-    return {"key": text_of(low or b"\0"), "range_end": text_of(b"\0" if high is None else high)}
 
 
 class EtcdKeys(EtcdServer, Keys):
@@ -43,26 +49,121 @@ class EtcdKeys(EtcdServer, Keys):
         """Send a write at most once, because etcd cannot tell a duplicate from a new write."""
         until = now() + timeout
         self.check_connection(timeout)
+        if path == "kv/txn" and any(map(_deleted_range, [*question["success"], *question["failure"]])):
+            return self._write_around_locks(question, timeout)
         return self.request(path, question, until - now(), changes=True)
+
+    def _write_around_locks(self, question: Json, timeout: float) -> Json:
+        """Run a transaction whose deletions of ranges spare the keys of locks.
+
+        Each range is cut at the known locks. An outer transaction requires that no lock is in what remains.
+        """
+        steps = [*question["success"], *question["failure"]]
+        ranges = {keys for step in steps if (keys := _deleted_range(step))}
+        # For each range, its keys with a lease, and the revision at which they were read. At first, assume none.
+        leased: dict[Range, tuple[list[Entry], int]] = dict.fromkeys(ranges, ([], 0))
+        for _ in range(_TRIES):
+            guards = []
+            cuts: dict[Range | None, list[Json]] = {}
+            for keys, (entries, revision) in leased.items():
+                parts = [*gaps(keys, filter(is_lock_key, entries))]
+                cuts[keys] = [{"request_delete_range": key_question(*part)} for part in parts]
+                if len(parts) > STEPS_MAX:
+                    raise TooLargeError(f"more than {STEPS_MAX} locks are under the prefix: {_USE_DELETE}")
+                for part in parts:
+                    has_leases = any(is_within(entry.key, *part) for entry in entries)
+                    guards.append(no_new_keys(part, revision) if has_leases else no_leases(part))
+            groups = {
+                branch: [cuts.get(_deleted_range(step), [step]) for step in question[branch]]
+                for branch in ("success", "failure")
+            }
+            inner = question | {branch: [*chain(*each)] for branch, each in groups.items()}
+            outer = {"compare": guards, "success": [{"request_txn": inner}]}
+            response = self.request("kv/txn", outer, timeout, changes=True)
+            if response.get("succeeded", False):
+                result: Json = response["responses"][0]["response_txn"]
+                answers = iter(result.get("responses", []))
+                ran = groups["success" if result.get("succeeded", False) else "failure"]
+                joined = [_joined([*islice(answers, len(group))]) for group in ran]
+                return result | {"header": response["header"], "responses": joined}
+            leased = {keys: self._leased(keys, timeout) for keys in ranges}
+        raise TooLargeError(f"keys that may be locks keep appearing under the prefix: {_USE_DELETE}")
+
+    def _leased(self, keys: Range, timeout: float) -> tuple[list[Entry], int]:
+        """Return the entries of a range that have a lease, without their values, and the revision of the read."""
+        leased = []
+        for entries, revision in self._pages(keys, None, timeout):  # noqa: B007 - there is at least one page
+            leased += [entry for each in entries if (entry := Entry(*each)).lease]
+        return leased, revision
+
+    def _pages(
+        self, keys: Range, revision: int | None, timeout: float
+    ) -> Iterator[tuple[list[RawEntry], int]]:
+        """Yield all entries of a range without their values, at one revision, and that revision."""
+        low, high = keys
+        while True:
+            entries, more, _, present = self._page(
+                (low, high), revision, timeout, limit=_PAGE, keys_only=True
+            )
+            revision = revision or present
+            yield entries, revision
+            if not more:
+                return
+            low = entries[-1][0] + b"\0"
+
+    def _page(self, keys: Range, revision: int | None, timeout: float, **options: object) -> RangeReply:
+        """Read a range in one request, with the keys of locks."""
+        asked = {**key_question(*keys), "revision": str(revision or 0), **options}
+        response = self.request("kv/range", asked, timeout)
+        entries = [decode_entry(entry) for entry in response.get("kvs", [])]
+        count = int(response.get("count", 0))
+        return entries, response.get("more", False), count, int(response["header"]["revision"])
 
     def range(self, *question: Any) -> RangeReply:
         start, end, prefix, limit, descending, keys_only, count_only, revision, timeout = question
-        asked: dict[str, object] = {**key_question(*key_range(start, end, prefix=prefix))}
-        asked |= {"limit": str(min(limit or _PAGE, _PAGE)), "revision": str(revision or 0)}
-        asked |= {"keys_only": keys_only, "count_only": count_only}
-        if descending:
-            asked |= {"sort_order": "DESCEND", "sort_target": "KEY"}
+        if question[:-1] == PRESENT:
+            return [], False, 0, self._present(timeout)
+        low, high = key_range(start, end, prefix=prefix)
+        if count_only:
+            return [], False, *self._count((low, high), revision, timeout)
+        order = {"sort_order": "DESCEND", "sort_target": "KEY"} if descending else {}
+        is_sparing = spares_locks(low)
+        size = min(limit or _PAGE, _PAGE)
+        while True:
+            page = self._page((low, high), revision, timeout, limit=size, keys_only=keys_only, **order)
+            entries, more, count, present = page
+            shown = [entry for entry in entries if not (is_sparing and is_lock_key(entry))]
+            revision = revision or present
+            if shown or not more:
+                return shown, more, count, revision
+            # Go on, because the caller takes an empty page for the end of the range.
+            low, high = (low, entries[-1][0]) if descending else (entries[-1][0] + b"\0", high)
+
+    def _present(self, timeout: float) -> int:
+        """Return the current revision."""
         try:
-            response = self.request("kv/range", asked, timeout)
+            response = self.request("kv/range", {"key": "AA=="}, timeout)
         except AuthError:
-            if question[:-1] != PRESENT:
-                raise
             # A user with limited access can still get the revision from an empty transaction. It may be slightly stale.
             response = self.request("kv/txn", {}, timeout)
-        entries = [decode_entry(entry) for entry in response.get("kvs", [])]
-        count = int(response.get("count", 0))
-        revision = int(response["header"]["revision"])
-        return entries, response.get("more", False), count, revision
+        return int(response["header"]["revision"])
+
+    def _count(self, keys: Range, revision: int | None, timeout: float) -> tuple[int, int]:
+        """Return the number of keys in a range, and the revision of the read. Keys are listed only if some have leases."""
+        if not spares_locks(keys[0]):
+            return self._page(keys, revision, timeout, count_only=True)[2:]
+        if revision is None:
+            counting = {"request_range": {**key_question(*keys), "count_only": True}}
+            response = self.request("kv/txn", {"compare": [no_leases(keys)], "success": [counting]}, timeout)
+            revision = int(response["header"]["revision"])
+            if response.get("succeeded", False):
+                return int(response["responses"][0]["response_range"].get("count", 0)), revision
+        pages = self._pages(keys, revision, timeout)
+        return sum(not is_lock_key(entry) for entries, _ in pages for entry in entries), revision
+
+    def _names(self, low: bytes, high: bytes | None, timeout: float) -> list[bytes]:
+        pages = self._pages((low, high), None, timeout)
+        return [entry[0] for entries, _ in pages for entry in entries if not is_lock_key(entry)]
 
     def _commit(
         self,
@@ -79,7 +180,8 @@ class EtcdKeys(EtcdServer, Keys):
 
     def watch(self, key: Key, prefix: bool, start: int | None, previous: bool) -> EtcdWatch:
         question = key_question(*covered(key, prefix=prefix))
-        return EtcdWatch(self, {**question, "prev_kv": previous}, start)
+        skips_locks = prefix and spares_locks(encoded(key))
+        return EtcdWatch(self, question, start, previous=previous, skips_locks=skips_locks)
 
     def _history_start(self, question: Mapping[str, object]) -> int:
         watch = EtcdWatch(self, {"key": question.get("key", "AA==")}, 1)
@@ -107,6 +209,22 @@ def transaction_reply(response: Json) -> TransactionReply:
     """Convert the response to a transaction."""
     results = [_result(answer) for answer in response.get("responses", [])]
     return response.get("succeeded", False), results, int(response["header"]["revision"])
+
+
+def _deleted_range(step: Json) -> Range | None:
+    """Return the range that a step deletes, if it must spare locks there."""
+    request = step.get("request_delete_range", {})
+    if "range_end" not in request or not spares_locks(low := b64decode(request["key"])):
+        return None
+    return low, None if (high := b64decode(request["range_end"])) == b"\0" else high
+
+
+def _joined(answers: list[Json]) -> Json:
+    """Return the answer to a step, given the answers to the deletions into which it was cut, or its own."""
+    if len(answers) == 1:
+        return answers[0]
+    count = sum(int(answer["response_delete_range"].get("deleted", 0)) for answer in answers)
+    return {"response_delete_range": {"deleted": count}}
 
 
 def _result(answer: Json) -> list[RawEntry] | int | None:

@@ -16,7 +16,7 @@ from coterie._base.system.clocks import now
 from coterie._cluster.backends.claims import Queues, Ticket
 from coterie._cluster.backends.core import next_wait, should_stop
 from coterie._cluster.backends.etcd.expiry import EtcdExpiringKeys
-from coterie._cluster.backends.etcd.keys import key_question
+from coterie._cluster.backends.etcd.lock_keys import Range, gaps, key_question, no_leases
 from coterie._cluster.backends.etcd.server import Json, text_of
 from coterie._cluster.backends.etcd.statuses import LeaseNotFoundError
 from coterie._cluster.backends.etcd.watch import decode_entry
@@ -27,6 +27,8 @@ from coterie.exceptions import CompactedError, CoterieError, StoppedError, Unava
 
 # Seconds after which a waiter rereads the queue, in case the server has lost the watch's events.
 _POLL_INTERVAL = 10.0
+# How many of the newest keys under a lock's name are listed at first. The gaps between them must fit into a transaction.
+_NEWEST = 100
 
 
 class _Lease:
@@ -74,8 +76,8 @@ class _EtcdHold(RenewedHold):
         freed = bool(self.core.request("kv/txn", question, timeout).get("succeeded", False))
         # Reuse the lease only if the key is known to be gone, because the next lock with this lease could have the same
         # key.
-        if freed:
-            self.core.reuse(self._lease)
+        self._lease.is_doubtful = self._lease.is_doubtful or not freed
+        self.core.reuse(self._lease)
         return freed
 
 
@@ -123,7 +125,12 @@ class EtcdCore(EtcdExpiringKeys, Queues):
         return _EtcdTicket(self, name, value, ttl)
 
     def holder(self, name: Key, timeout: float) -> RawEntry | None:
-        return next(iter(self.waiters(encoded(name), timeout)), None)
+        while waiters := self.waiters(encoded(name), timeout):
+            # The listing has no values. The first waiter stays the first for as long as its key exists.
+            entry = self.entry(waiters[0].key, None, timeout)
+            if entry is not None and Entry(*entry).create_revision == waiters[0].create_revision:
+                return entry
+        return None
 
     def lend(self, ttl: float, timeout: float) -> _Lease:
         """Return an unused lease for this `ttl` with at least half of its time left, or a new one."""
@@ -150,7 +157,20 @@ class EtcdCore(EtcdExpiringKeys, Queues):
             self._free_leases = [*(free for free in self._free_leases if free.until > now()), lease]
 
     def waiters(self, queue: bytes, timeout: float) -> list[Entry]:
-        return _waiters(queue, self.request("kv/range", _queue_range(queue), timeout))
+        return self._waiters(queue, self.request("kv/range", _newest_keys(queue), timeout), timeout)
+
+    def _waiters(self, queue: bytes, newest: Json, timeout: float) -> list[Entry]:
+        """Return the holder of a lock and the waiting clients in order, given the response to `_newest_keys`."""
+        keys = _queue_range(queue)
+        entries = [entry for each in newest.get("kvs", []) if (entry := Entry(*decode_entry(each))).lease]
+        # The range may have any number of the user's keys. List them only if one of them could be an older waiter.
+        if newest.get("more", False):
+            question = {"compare": [*map(no_leases, gaps(keys, entries))]}
+            if not self.request("kv/txn", question, timeout).get("succeeded", False):
+                entries, _ = self._leased(keys, timeout)
+        # The range also has the keys of locks whose names begin with this name and a slash.
+        waiters = [entry for entry in entries if entry.key == queue + b"/%x" % entry.lease]
+        return sorted(waiters, key=lambda entry: entry.create_revision)
 
     def enqueue(
         self, queue: bytes, value: bytes, lease: _Lease, timeout: float
@@ -158,7 +178,7 @@ class EtcdCore(EtcdExpiringKeys, Queues):
         """Join a queue, and return the new waiter and the list of all waiters."""
         asked = now()
         key = queue + b"/%x" % lease.id
-        listing = {"request_range": _queue_range(queue)}
+        listing = {"request_range": _newest_keys(queue)}
         put = {"request_put": {"key": text_of(key), "value": text_of(value), "lease": str(lease.id)}}
         # Retrying after a lost response is safe: the retry finds the key that the first attempt created.
         absent = {"key": text_of(key), "target": "CREATE", "result": "EQUAL", "create_revision": "0"}
@@ -169,8 +189,9 @@ class EtcdCore(EtcdExpiringKeys, Queues):
         finally:
             # Other threads' unanswered requests also increase `troubles`. At worst, we then fail to reuse the lease.
             lease.is_doubtful = lease.is_doubtful or troubles != self.troubles
-        waiters = _waiters(queue, response["responses"][-1]["response_range"])
-        token = next(entry.create_revision for entry in waiters if entry.key == key)
+        waiters = self._waiters(queue, response["responses"][-1]["response_range"], timeout)
+        if (token := next((entry.create_revision for entry in waiters if entry.key == key), None)) is None:
+            raise LeaseNotFoundError("the waiter's key was deleted while its queue was read")
         waiter = _EtcdHold(self, lease, key, token, asked)
         self.renewals.add(waiter)
         return waiter, waiters
@@ -195,16 +216,12 @@ class EtcdCore(EtcdExpiringKeys, Queues):
         super().close()
 
 
-def _queue_range(name: bytes) -> dict[str, str]:
-    # In ASCII, "0" comes right after "/", so this range has all keys that begin with the name and a slash.
-    return key_question(name + b"/", name + b"0")
+def _queue_range(name: bytes) -> Range:
+    # A lease in hexadecimal begins with one of the characters from "-" to "f". Other programs may choose negative ids.
+    return name + b"/-", name + b"/g"
 
 
-def _waiters(name: bytes, response: Json) -> list[Entry]:
-    """Return the holder of a lock and the waiting clients, in order.
-
-    The range also contains the keys of locks whose names begin with this name and a slash. Those keys are left out.
-    """
-    entries = [Entry(*decode_entry(entry)) for entry in response.get("kvs", [])]
-    waiters = [entry for entry in entries if entry.lease and entry.key == name + b"/%x" % entry.lease]
-    return sorted(waiters, key=lambda entry: entry.create_revision)
+def _newest_keys(name: bytes) -> Json:
+    """Return the request for the newest keys that may be in a lock's queue, without their values."""
+    options = {"keys_only": True, "sort_target": "CREATE", "sort_order": "DESCEND", "limit": _NEWEST}
+    return key_question(*_queue_range(name)) | options

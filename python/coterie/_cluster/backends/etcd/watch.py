@@ -14,6 +14,7 @@ from math import inf
 
 from coterie._base.system.clocks import now
 from coterie._cluster.backends.core import BackendWatch
+from coterie._cluster.backends.etcd.lock_keys import is_lock_key, key_question
 from coterie._cluster.backends.etcd.server import EtcdServer, Json, request_head
 from coterie._cluster.backends.etcd.statuses import OldLoginError
 from coterie._cluster.backends.server import PAUSE, NoAnswer
@@ -53,9 +54,9 @@ class Stream:
         except BaseException:
             self._socket.close()
             raise
-        self._received = b""
+        self._received = bytearray()
         self._status = 0
-        self._line = b""
+        self._line = bytearray()
         self._heard_at = now()
         self._asked_at = inf
 
@@ -106,18 +107,22 @@ class Stream:
                 return []
             self._status = int(head.split(b" ", 2)[1])
             self._received = rest
-        while b"\r\n" in self._received:
-            size, _, rest = self._received.partition(b"\r\n")
-            length = int(size, 16)
+        lines = list[bytearray]()
+        # An answer may have many megabytes, so do not copy or search again what has been received before.
+        while (start := self._received.find(b"\r\n") + 2) > 1:
+            length = int(self._received[:start], 16)
             # A chunk ends with a line break that its size does not include.
-            if len(rest) < length + 2:
+            if len(self._received) < start + length + 2:
                 break
-            self._line += rest[:length]
-            self._received = rest[length + 2 :]
             if not length:
                 raise NoAnswer("the member has ended the watch", sent=True)
-        *lines, self._line = self._line.split(b"\n")
-        responses = [self._server.answer(self._status, line, {}) for line in lines if line]
+            first, *others = self._received[start : start + length].split(b"\n")
+            del self._received[: start + length + 2]
+            self._line += first
+            for other in others:
+                lines.append(self._line)
+                self._line = other
+        responses = [self._server.answer(self._status, bytes(line), {}) for line in lines if line]
         return [each.get("result", each) for each in responses]
 
     def interrupt(self) -> None:
@@ -139,14 +144,26 @@ class Stream:
 class EtcdWatch(BackendWatch):
     """A watch of keys. It reads when it is asked for events."""
 
-    def __init__(self, server: EtcdServer, question: Json, start: int | None) -> None:
+    def __init__(
+        self,
+        server: EtcdServer,
+        question: Json,
+        start: int | None,
+        *,
+        previous: bool = False,
+        skips_locks: bool = False,
+    ) -> None:
         self._server = server
-        self._question = question
+        # Only its previous entry shows whether a deleted key was a lock's.
+        self._question = {**question, "prev_kv": previous or skips_locks}
+        self._previous = previous
+        self._skips_locks = skips_locks
         self.next_revision = start
         # The member has reported that it has sent all events up to revision `_reached`. The next stream will
         # start at revision `next_revision - _earlier`.
         self._reached = 0
         self._earlier = 1
+        self._is_probe = False
         self._stream: Stream | None = None
         self._responses: deque[Json] = deque()
         self._reading = threading.Lock()
@@ -204,9 +221,11 @@ class EtcdWatch(BackendWatch):
             if "compact_revision" in response:
                 begins = int(response["compact_revision"])
                 if self.next_revision is not None and begins <= self.next_revision:
-                    self._earlier = 0  # only the extra revision before `next_revision` was compacted
                     self._end_stream()
-                    return []
+                    if self._is_probe or self._has_events(begins):
+                        self._earlier = 0  # only the extra revision before `next_revision` was compacted
+                        return []
+                    begins += 1
                 raise CompactedError(
                     f"the requested revision was compacted; history begins at revision {begins}",
                     revision=begins,
@@ -233,7 +252,29 @@ class EtcdWatch(BackendWatch):
                 self._stream.send({"progress_request": {}})
             self.next_revision = max(self.next_revision, self._reached + 1)
             self._reached = revision
-        return events
+        return [
+            (is_put, entry, before if self._previous else None)
+            for is_put, entry, before in events
+            if not (self._skips_locks and is_lock_key(entry if is_put or before is None else before))
+        ]
+
+    def _has_events(self, revision: int) -> bool:
+        """Return whether the first revision of the history still has events.
+
+        etcd before 3.5.16 discards the deletions of the revision at which it compacts.
+        """
+        probe = EtcdWatch(self._server, key_question(b"", None), revision)
+        probe._is_probe = True
+        until = now() + self._server.timeout
+        # A user with limited access cannot tell.
+        with contextlib.closing(probe), contextlib.suppress(AuthError):
+            while (
+                (events := probe.next(_QUIET)) == [] and probe.next_revision == revision and not self._closed
+            ):
+                if now() >= until:
+                    raise NoAnswer("the member does not report its history", sent=True)
+            return self._closed or events is None or revision in map(_revision, events)
+        return True
 
     def close(self) -> None:
         self._closed = True

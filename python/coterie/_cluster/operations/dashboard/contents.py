@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import functools
 import os
 from collections.abc import Callable
 from typing import Any
 from urllib.parse import quote, unquote_to_bytes
 
 from coterie._cluster.client.holders import LEASES, LOCK_KINDS, QUEUES_PREFIX, lock_infos
-from coterie._cluster.client.keys import prefix_end
+from coterie._cluster.client.keys import RECIPES, prefix_end
 from coterie._cluster.client.keyvalue_sync import KeyValue
 from coterie._cluster.client.values import Entry
 from coterie.exceptions import AuthError
@@ -71,7 +72,11 @@ class Contents:
 
     def keys(self, prefix: bytes, start: bytes) -> Row:
         """Return the keys below `prefix` from `start` on. Keys that are equal up to the next slash share a row."""
-        groups = self._groups(prefix, lambda key: _through_slash(key, len(prefix)), start)
+        group = functools.partial(_through_slash, offset=len(prefix))
+        if prefix or start >= RECIPES:
+            groups = self._groups(prefix, group, start)
+        else:  # a range includes the keys of recipes only if it starts among them
+            groups = self._groups(prefix, group, start, end=RECIPES) | self._groups(prefix, group, RECIPES)
         rows = []
         for key, entry in [*groups.items()][:ROWS]:
             row: Row = {"name": shown(key[len(prefix) :] or key)}
@@ -123,7 +128,12 @@ class Contents:
         return {"rows": rows, "more": len(prefixes) > ROWS}
 
     def _groups(
-        self, prefix: bytes, group: Callable[[bytes], bytes], start: bytes = b"", limit: int = ROWS + 1
+        self,
+        prefix: bytes,
+        group: Callable[[bytes], bytes],
+        start: bytes = b"",
+        limit: int = ROWS + 1,
+        end: bytes | None = None,
     ) -> dict[bytes, Entry]:
         """Return the first groups of keys, each with its first entry.
 
@@ -131,7 +141,7 @@ class Contents:
         """
         groups: dict[bytes, Entry] = {}
         while len(groups) < limit:
-            entries = self._range(prefix, start=start or None, limit=limit, keys_only=True)
+            entries = self._range(prefix, start=start or None, end=end, limit=limit, keys_only=True)
             for entry in entries:
                 groups.setdefault(group(entry.key), entry)
             if len(entries) < limit:
@@ -142,11 +152,17 @@ class Contents:
         return groups
 
     def _range(
-        self, prefix: bytes, *, limit: int, start: bytes | None = None, keys_only: bool = False
+        self,
+        prefix: bytes,
+        *,
+        limit: int,
+        start: bytes | None = None,
+        end: bytes | None = None,
+        keys_only: bool = False,
     ) -> list[Entry]:
         self.requests += 1
         try:
-            return self._kv.range(prefix, start=start, limit=limit, keys_only=keys_only)
+            return self._kv.range(prefix, start=start, end=end, limit=limit, keys_only=keys_only)
         except AuthError:  # the client's role may not read any key in this range
             return []
 

@@ -7,6 +7,7 @@ import math
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
+from coterie._cluster.client.keys import RECIPES
 from coterie._cluster.client.keyvalue_sync import KeyValue
 from coterie.testing import _stores
 
@@ -34,7 +35,7 @@ def stored_keys(clients: Iterable[Any]) -> list[StoredKey]:
 
 
 def _keys_of(client: object, kv: KeyValue) -> Iterator[StoredKey]:
-    for entry in sorted(kv.range(""), key=lambda entry: entry.create_revision):
+    for entry in sorted([*kv.range(), *kv.range(RECIPES)], key=lambda entry: entry.create_revision):
         if 0 < entry.lease < _FIRST_DEADLINE or not _stores.is_for_this_test(client, entry.mod_revision):
             continue
         if ttl := kv.ttl(entry.key):
