@@ -69,3 +69,11 @@ def test_the_proxy_command_hides_the_password(backend, capsys):
     assert main(["proxy", "--listen", "127.0.0.1:0", "--to", backend]) == 1
     assert "https://***@127.0.0.1:1" in (error := capsys.readouterr().err)
     assert PASSWORD not in error
+
+
+@pytest.mark.parametrize("words", [[URL], ["secret", "file", URL], ["get", "key", "--timeout", URL]])
+def test_a_usage_error_hides_the_password(words, capsys):
+    with pytest.raises(SystemExit):
+        main(words)
+    assert "https://***@127.0.0.1:1" in (error := capsys.readouterr().err)
+    assert PASSWORD not in error

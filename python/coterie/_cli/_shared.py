@@ -12,8 +12,9 @@ import shutil
 import sys
 import textwrap
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NoReturn
 
+from coterie._base.address import without_password
 from coterie._base.system import console
 from coterie._cluster.connect.directories import LocalDirectory
 from coterie._cluster.connect.environment import completed, variable
@@ -47,6 +48,10 @@ class Parser(argparse.ArgumentParser):
     def __init__(self, *args: Any, **settings: Any) -> None:
         super().__init__(*args, **settings)
         self.register("action", None, _Once)
+
+    def error(self, message: str) -> NoReturn:
+        """Print the usage and a message, which may quote an address, and exit."""
+        super().error(" ".join(map(without_password, message.split(" "))))
 
     @property
     def actions(self) -> list[argparse.Action]:

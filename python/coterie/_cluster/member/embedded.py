@@ -11,6 +11,7 @@ import time
 from pathlib import Path
 from typing import Any
 
+from coterie._base.address import join_host_port, split_host_port
 from coterie._base.file_locks import check_locks_are_shared
 from coterie._base.system import at_fork, files, forks
 from coterie._cluster.client.arguments import address, directory_path, peer_addresses, refused
@@ -99,11 +100,14 @@ def _url(name: str, options: dict[str, Any]) -> str:
     """Return the URL for clients. The local member comes first. The others serve while the local one restarts."""
     peers = peer_addresses(options.get("peers"))
     listen = address("listen", options.get("listen") or peers.get(name) or "127.0.0.1:7433")
-    host, _, port = listen.rpartition(":")
-    if port == "0":
+    try:
+        host, port = split_host_port(listen)
+    except ValueError:
+        raise refused("listen", listen, "'host:port'") from None
+    if port == 0:
         raise refused("listen", listen, "a fixed port, at which the other processes find the member")
-    local = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}.get(host, host)  # noqa: S104 - only a comparison
-    own = options.get("advertise") or peers.get(name) or f"{local}:{port}"
+    local = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)  # noqa: S104 - only a comparison
+    own = options.get("advertise") or peers.get(name) or join_host_port(local, port)
     joined = member_addresses(options["join"]) if options.get("join") else []
     # A member that joins without `listen` or `advertise` chooses its own address, which is not known here.
     is_known = not joined or options.get("listen") or options.get("advertise")
