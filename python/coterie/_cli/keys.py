@@ -30,7 +30,7 @@ binary values. A terminal gets escaped text, which keeps line breaks and tabs.
 
 _LIST_HELP = """
 Prints one line for each key, with a tab between the key and its value. The keys are sorted, and all come from
-the same revision.
+the same revision. The keys of locks and recipes are left out, unless the prefix names them.
 """
 
 _WATCH_HELP = """
