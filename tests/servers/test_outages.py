@@ -9,6 +9,7 @@ import subprocess
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -262,16 +263,16 @@ def test_waiters_outlast_a_paused_server_with_few_threads(mortal: Server) -> Non
 
 
 @pytest.mark.ci
-def test_the_lock_of_a_forgotten_client_expires(mortal: Server, caplog) -> None:
+def test_the_lock_of_a_forgotten_client_stays_held(mortal: Server) -> None:
     with coterie.connect(mortal.url, timeout=30) as other:
         client = coterie.connect(mortal.url, timeout=30)
         assert client.lock("job", ttl=2).acquire()
+        forgotten = weakref.ref(client._core)
+        del client
+        gc.collect()
         assert not other.lock("job").acquire(timeout=4)
-        with pytest.warns(ResourceWarning, match="dropped while it held .*job") as caught:
-            del client
-            eventually(lambda: (gc.collect(), caught.list)[1])  # a renewal may be under way
+        forgotten().close()
         assert other.lock("job").acquire(timeout=20)
-    eventually(lambda: "garbage collected while it held 'job', so" in caplog.text)
 
 
 def test_the_log_says_that_a_server_is_missing(

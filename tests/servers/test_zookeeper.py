@@ -81,9 +81,19 @@ def test_nodes_that_another_program_has_deleted_are_no_conflict(client, admin, d
         client.kv["color"] = b"blue"
 
 
-def test_a_candidate_whose_value_is_too_large_is_refused(client):
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda client, large: client.election("boss").campaign(large, timeout=10),
+        lambda client, large: client.election(large).leader(),
+        lambda client, large: client.lock(large).acquire(timeout=10),
+        lambda client, large: client.kv.get(large),
+        lambda client, large: client.kv.put(large, ""),
+    ],
+)
+def test_a_name_or_value_that_is_too_large_is_refused(client, call):
     with pytest.raises(coterie.RequestError, match="too large"):
-        client.election("boss").campaign(b"x" * 1_100_000, timeout=10)
+        call(client, b"x" * 1_100_000)
 
 
 def test_a_refusal_spares_the_other_transactions_of_its_request(client, admin, directory):

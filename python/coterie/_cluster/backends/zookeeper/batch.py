@@ -30,7 +30,7 @@ _COMPARISONS = {"==": operator.eq, "!=": operator.ne, ">": operator.gt, "<": ope
 
 
 def check_size(size: int) -> None:
-    """Raise an exception if a change is larger than the servers accept."""
+    """Raise an exception if a request is too large. The servers would end the connection, as in an outage."""
     if size > _BYTES_MAX:
         raise TooLargeError(
             "the change is too large: ZooKeeper accepts requests up to 1 MB, and a change needs three times the size of its values"

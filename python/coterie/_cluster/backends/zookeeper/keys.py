@@ -145,7 +145,9 @@ class ZookeeperKeys(ZookeeperServer, RecordKeys):
 
     def _path_of(self, key: bytes) -> str:
         """Return the path of a key's node. The key of a lock is its path."""
-        return key.decode(errors="replace") if self.is_lock(key) else f"{self._keys}/{node_of(key)}"
+        path = key.decode(errors="replace") if self.is_lock(key) else f"{self._keys}/{node_of(key)}"
+        check_size(len(path))
+        return path
 
     def entry(self, key: Key, revision: int | None, timeout: float) -> RawEntry | None:
         self._refuse_history(revision)

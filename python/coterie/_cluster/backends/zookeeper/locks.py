@@ -207,12 +207,14 @@ class ZookeeperCore(ZookeeperKeys, Queues):
 
     def _queue_of(self, name: bytes, *, elects: bool) -> bytes:
         """Return the path of the queue of a lock or an election."""
-        return f"{self.root}/{'elections' if elects else 'locks'}/{node_of(name)}".encode()
+        queue = f"{self.root}/{'elections' if elects else 'locks'}/{node_of(name)}".encode()
+        check_size(len(queue))
+        return queue
 
     def _claim(self, name: bytes, value: bytes, ttl: float, *, elects: bool) -> Ticket:
-        # The servers would end the connection at each attempt, which looks like an outage.
-        check_size(3 * len(name) + len(value) + BYTES_PER_KEY)
-        return _Ticket(self, self._queue_of(name, elects=elects), value, ttl)
+        queue = self._queue_of(name, elects=elects)
+        check_size(len(queue) + len(value) + BYTES_PER_KEY)
+        return _Ticket(self, queue, value, ttl)
 
     def waiters(self, queue: bytes, timeout: float) -> list[Entry]:
         parent = queue.decode()
