@@ -441,7 +441,8 @@ def _copier(value: Any, seen: set[int], read_only: bool) -> Callable[[], Any] | 
 
 def _shallow_copier(value: Any, read_only: bool) -> Callable[[], Any]:
     if read_only:  # calling the class itself would make a plain value
-        return functools.partial(type.__call__, read_only_class(type(value)), value.copy())
+        kind: type = type(value)
+        return functools.partial(type.__call__, read_only_class(kind), value.copy())
     return value.copy().copy  # type: ignore[no-any-return]
 
 

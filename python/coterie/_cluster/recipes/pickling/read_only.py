@@ -47,7 +47,7 @@ def _sealed(value: Any, copies: set[int], done: dict[int, object]) -> Any:
     """Return a value as a read-only one. This uses up the value, which must be among the ids in `copies`."""
     if id(value) not in copies or id(value) in done:
         return done.get(id(value), value)
-    kind = type(value)
+    kind: Any = type(value)
     seal = functools.partial(_sealed, copies=copies, done=done)
     if kind is tuple or (isinstance(value, tuple) and hasattr(kind, "_fields")):
         return tuple.__new__(kind, map(seal, value))
@@ -98,7 +98,8 @@ def parts_of(root: object) -> tuple[list[Any], Counter[int]]:
         elif isinstance(part, list | tuple | deque):
             inner += part
         for each in inner:
-            if isinstance(each, tuple) or _is_guarded(type(each)):
+            kind: type = type(each)
+            if isinstance(each, tuple) or _is_guarded(kind):
                 references[id(each)] += 1
                 if references[id(each)] == 1:
                     parts.append(each)
