@@ -12,10 +12,10 @@ from typing import NamedTuple
 
 from coterie import _coterie
 from coterie._base.durable import write_durably
+from coterie._cluster.client.rules import NO_RECORDS
 from coterie._cluster.client.values import members_of
 from coterie._cluster.connect.urls import member_addresses
 from coterie._cluster.member.dialer import Dialer
-from coterie._cluster.member.reports import NO_RECORDS
 from coterie._cluster.operations.archive_files import KeyState, Location
 from coterie.exceptions import AuthError, ConfigError, OverloadedError, StorageError, UnavailableError
 
