@@ -57,7 +57,7 @@ if sys.platform == "win32":
         return Bell()
 
 else:
-    from coterie._coterie import Bell
+    from coterie._coterie import Bell as Bell  # noqa: PLC0414 - it is exported
 
     def directory_of(url: str) -> Path | None:
         """Return the local directory that a ``file:`` URL names, or None."""

@@ -28,7 +28,8 @@ def clock_token() -> int:
 class TokenCounter:
     """The counter beside a lock's file. It is locked inside a ``with`` block, and is on disk after it."""
 
-    def __init__(self, lock_file: str, timeout: float) -> None:
+    def __init__(self, lock_file: str, timeout: float, *, is_durable: bool = True) -> None:
+        self._is_durable = is_durable
         self._path = f"{lock_file.rpartition(os.sep)[0]}{os.sep}{_NAME}"
         self._timeout = timeout
         self._token = 0
@@ -65,7 +66,7 @@ class TokenCounter:
             # Unlock first, so that locks of other names need not wait for the disk.
             files.unlock(self._descriptor)
             # The counter keeps tokens growing if the clock is set back, even during a power loss.
-            if self._token:
+            if self._token and self._is_durable:
                 lock_files.sync_data(self._descriptor)
                 if not self.stored:
                     files.sync_directory(Path(self._path).parent)

@@ -65,6 +65,7 @@ class _File:
         self.path = path
         self.key = os.fsencode(path)
         self.reusable_until = now() + reuse_for
+        self._is_durable = not reuse_for  # only files in memory are reused
         self.process = os.getpid()
         self.is_in_demand = now() - _RELEASED.get(path, (-inf,))[0] < _DEMAND_WITHIN
         #: Whether the file holds the only record of its tokens, and so must stay.
@@ -77,11 +78,8 @@ class _File:
             self.descriptor = files.open_file(path, os.O_RDWR | os.O_CREAT)
         try:
             # The inode identifies this file, because no other file gets it while the descriptor is open.
-            self._status = os.fstat(self.descriptor)
-            if self._status.st_size < _HEAD:
-                # Extend the file by writing a byte that is never read. `ftruncate` could cut off data that
-                # another process has written since.
-                files.write_at(self.descriptor, b"\0", _HEAD - 1)
+            status = os.fstat(self.descriptor)
+            self._inode, self._device = status.st_ino, status.st_dev
         except BaseException:
             os.close(self.descriptor)
             raise
@@ -96,11 +94,9 @@ class _File:
     def listen(self) -> int:
         """Tell the holder that somebody waits, and return how often the bell has rung."""
         self.is_in_demand = True
-        files.write_at(self.descriptor, b"\1", _MARK)
+        # This also extends a new file, so that it can be mapped. `ftruncate` could cut off the holder's token.
+        files.write_at(self.descriptor, b"\1\0\0\0", _MARK)
         return self.bell().count()
-
-    def _is_awaited(self) -> bool:
-        return files.read_at(self.descriptor, 1, _MARK) == b"\1"
 
     def nap(self, rung: int, seconds: float) -> None:
         """Wait for at most `seconds` until the bell (the file's futex) has rung more than `rung` times."""
@@ -111,12 +107,8 @@ class _File:
         else:
             self.bell().wait(rung, seconds)
 
-    def lock(self) -> bool:
-        """Lock the file, and return True; return False if another process has locked it."""
-        return files.try_lock(self.descriptor)
-
     def is_only_probed(self) -> bool:
-        """Return whether nobody holds the lock. If so, a failed `lock` call only collided with a shared lock."""
+        """Return whether nobody holds the lock. If so, a failed attempt only collided with a shared lock."""
         if is_free := files.try_lock(self.descriptor, shared=True):
             files.unlock(self.descriptor)
         return is_free
@@ -127,7 +119,7 @@ class _File:
             status = os.stat(self.key)  # noqa: PTH116 - `Path.stat` is slower
         except OSError:
             return None
-        return status.st_size if os.path.samestat(status, self._status) else None
+        return status.st_size if status.st_ino == self._inode and status.st_dev == self._device else None
 
     def stamp(self, value: bytes, size: int, timeout: float | None = None) -> int:
         """Write the next token and the holder's value to the locked file, and return the token.
@@ -138,7 +130,7 @@ class _File:
         token = last + 1
         if timeout is not None and not self.is_permanent:
             try:
-                with TokenCounter(self.path, timeout) as counter:
+                with TokenCounter(self.path, timeout, is_durable=self._is_durable) as counter:
                     token = counter.advance(token)
             except PermissionError:  # the directory or its counter belongs to another user
                 self.is_permanent = True
@@ -155,13 +147,15 @@ class _File:
 
     def release(self, *, is_current: bool) -> None:
         """Unlock the file, and delete it now or later. `is_current` says whether its path still leads to it."""
-        stays = self.is_in_demand or self.is_permanent or self._is_awaited()
+        stays = self.is_in_demand or self.is_permanent
         if is_current and not stays:
             with contextlib.suppress(OSError):  # Windows deletes no open file
                 os.unlink(self.key)  # noqa: PTH108 - `Path` is slower
         # Closing alone would not unlock the file while a forked child process still has its copy open.
         files.unlock(self.descriptor)
-        if stays or self._is_awaited():
+        if self._bell is not None:
+            self._bell.ring()
+        elif stays or files.read_at(self.descriptor, 1, _MARK) == b"\1":
             self.bell().ring()
         if len(_RELEASED) > _IDLE_MAX or len(_IDLE) >= _IDLE_MAX:
             _tidy()
@@ -334,7 +328,8 @@ class FilesCore(Backend):
         try:
             # Check the size, because the file's futex (`bell`) is mapped into memory. If somebody has
             # truncated the file, accessing the futex would crash the process, and its last token is gone.
-            if now() < file.reusable_until and file.lock() and (size := file.size() or 0) > _HEAD:
+            is_locked = now() < file.reusable_until and files.try_lock(file.descriptor)
+            if is_locked and (size := file.size() or 0) > _HEAD:
                 return _FileHold(file, file.stamp(value, size), self)
         except BaseException:
             file.close()
@@ -351,7 +346,7 @@ class FilesCore(Backend):
         rung = None
         try:
             while not self._closed:
-                is_locked = file.lock()
+                is_locked = files.try_lock(file.descriptor)
                 # Check for deletion after trying the lock, because an earlier check could be out of date by then.
                 if (size := file.size()) is None:  # the file was deleted, and other processes lock a new one
                     # Open the new file before closing the old one. Otherwise, if opening failed, the handler below

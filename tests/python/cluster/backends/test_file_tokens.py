@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -40,11 +39,12 @@ def test_a_file_of_an_older_release_counts_and_stays(tmp_path: Path) -> None:
     assert (tmp_path / "door.lock").read_bytes()[8:] == b"%d " % (2**60 + 2)
 
 
-def test_a_process_that_saw_the_file_empty_does_not_erase_its_token(tmp_path: Path, monkeypatch) -> None:
-    (tmp_path / "door.lock").write_bytes(bytes(8) + b"%d " % 2**60)
-    fstat = os.fstat
-    monkeypatch.setattr(os, "fstat", lambda file: os.stat_result((*fstat(file)[:6], 0, 0, 0, 0)))
-    assert take(tmp_path) > 2**60
+def test_a_waiter_does_not_erase_the_holders_token(tmp_path: Path) -> None:
+    with coterie.connect(tmp_path.as_uri()) as client:
+        token = client.election("chief").campaign("ann")
+        assert client.election("chief").campaign("bob", timeout=0.01) is None
+        leader = client.election("chief").leader()
+        assert (leader.term, leader.value) == (token, b"ann")
 
 
 def test_a_file_that_a_power_loss_has_filled_with_zeros_is_locked(tmp_path: Path) -> None:
