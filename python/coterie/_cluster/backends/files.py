@@ -24,6 +24,7 @@ from math import inf
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from coterie._base.address import safe_repr
 from coterie._base.durable import make_directories
 from coterie._base.file_locks import check_locks_are_shared
 from coterie._base.system import at_fork, files, lock_files, memory_files
@@ -277,19 +278,21 @@ class FilesCore(Backend):
         parts = urlsplit(url)
         self.product = f"{parts.scheme}://"
         if parts.query or parts.fragment:
-            raise ConfigError(f"{url!r}: write ? as %3F and # as %23 in the name of a directory")
+            raise ConfigError(f"{safe_repr(url)}: write ? as %3F and # as %23 in the name of a directory")
         if parts.scheme == "shm":
             if not memory_files.are_available():
-                raise ConfigError(f"{url!r} works only on Linux; use file:// with the path of a directory")
+                raise ConfigError(
+                    f"{safe_repr(url)} works only on Linux; use file:// with the path of a directory"
+                )
             if not parts.netloc or parts.path.strip("/"):
-                raise ConfigError(f"{url!r} must have the form shm://name")
+                raise ConfigError(f"{safe_repr(url)} must have the form shm://name")
             self._directory = str(memory_files.DIRECTORY / f"coterie-{parts.netloc}")
         elif (directory := lock_files.directory_of(url)) is not None:
             check_locks_are_shared(directory)
             self._directory = str(directory)
         else:
             raise ConfigError(
-                f"{url!r} must name a directory on this machine, such as file:///run/lock/app or file:///C:/locks"
+                f"{safe_repr(url)} must name a directory on this machine, such as file:///run/lock/app or file:///C:/locks"
             )
         # Files on disk are not kept open for reuse. It would save little, because syncing takes much longer
         # than opening. An open file would also keep its file system busy.
