@@ -48,7 +48,7 @@ class Steps:
     def delete(self, key: Key | None = None, *, prefix: Key | None = None) -> Self:
         """Delete a key, or all keys that begin with `prefix`, as `KeyValue.delete` does."""
         name, is_prefix = chosen_keys(key, prefix)
-        spans = around_recipes(name, None, True) if is_prefix else []
+        spans: list[Key] = [*around_recipes(name, None, True)] if is_prefix else []
         self._steps += [("delete", each, is_prefix) for each in spans or [name]]
         return self
 
