@@ -164,20 +164,22 @@ def connect(
     On ZooKeeper:
 
     - All data is stored under ``/coterie``, inside the path of the address. The lock ``job`` shares its queue with
-      kazoo's ``Lock`` at ``/coterie/locks/=job``. The servers set a minimum and a maximum for `ttl`.
+      kazoo's ``Lock`` at ``/coterie/locks/=job``. Create that node before you share it, because Coterie deletes the
+      queues that it has created. The servers set a minimum and a maximum for `ttl`.
     - A value can be up to 300 kB, and listing works for up to about 10,000 keys.
     - Clients take turns to write. One that gets no turn within its `timeout` raises `UnavailableError`.
-    - A leader that was just cut off from the other servers may return stale data for a few seconds.
+    - Each read waits for a majority of the servers, as a write does.
 
     On Redis:
 
     - A held lock is the key ``coterie:lock:NAME``, and an election is ``coterie:election:NAME``. An operator may delete
       such a key. Change the other keys that start with ``coterie:`` only through Coterie: ``coterie:tokens`` counts the
       fencing tokens, and the hash ``coterie:keys`` has each value after its two revisions and its version.
-    - Reading and watching need the rights ``%R~coterie:* +@read +eval +evalsha +select +hello``. Writing and locking
-      need ``~coterie:* +@read +@write +eval +evalsha +select +ping``. Before Redis 7, write ``~`` for ``%R~``.
-    - A server with a memory limit needs the ``maxmemory-policy`` ``noeviction``. If the user may not run ``INFO``, the
-      client cannot check that, and logs a warning. A read-only replica counts as an outage, for reads too.
+    - Reading and watching need the rights ``%R~coterie:* +@read +eval +evalsha +select +hello +info``. Writing and
+      locking need ``~coterie:* +@read +@write +eval +evalsha +select +hello +info +ping +time``. Before Redis 7, write
+      ``~`` for ``%R~``.
+    - A server that may evict keys or has no append-only file raises `ConfigError`, unless the address has
+      ``?accept=eviction`` or ``?accept=data-loss``. A read-only replica counts as an outage, for reads too.
 
     With ``file://`` and ``shm://``, asking for the leader locks the election's file for a moment. If the asking process
     is suspended just then, a campaign raises `UnavailableError` after `timeout`.
