@@ -292,7 +292,7 @@ def _member(member: Member, name: str, first_term: int) -> Iterator[Metric]:
     archive = None
     try:
         status = runtime.status()
-        report = reports.report(runtime.client, _TIMEOUT) or {}
+        report = reports.report(runtime.client, _TIMEOUT)
     except CoterieError:
         return  # the member has stopped; /health reports that
     # These requests need a majority. If they fail, still return the member's own metrics.

@@ -373,28 +373,6 @@ fn a_holder_that_reconnects_within_the_grace_period_keeps_its_lock() {
 }
 
 #[test]
-fn a_lock_is_free_only_after_both_connections_of_its_holder_have_closed() {
-    let mut cluster = Cluster::new(Some(ms(30)));
-    let (node, witness) = (cluster.leader, cluster.follower());
-    let grant = StoreCommand::Grant { lease: 1, ttl: ms(10_000), home: 0 };
-    let CommandOutcome::Granted { attachment, .. } = cluster.done(node, &grant) else { panic!("no lease") };
-    cluster.acquire(node, "lock", 1);
-    cluster.ask(node, ReplicaRequest::HalfClosed { other: witness, leases: vec![(1, attachment)] });
-    cluster.run(ms(100));
-    cluster.world.crash(node);
-    cluster.run(ms(2_000));
-    assert!(
-        cluster.has_key(&lock_key(b"lock", 1)),
-        "neither one connection nor a member's death is evidence"
-    );
-    cluster.ask(witness, ReplicaRequest::HalfClosed { other: node, leases: vec![(1, attachment)] });
-    cluster.run(ms(25));
-    assert!(cluster.has_key(&lock_key(b"lock", 1)), "the holder relies on it for most of the grace");
-    cluster.run(ms(75));
-    assert!(!cluster.has_key(&lock_key(b"lock", 1)));
-}
-
-#[test]
 fn a_lock_held_in_a_crashed_leader_is_freed_before_its_lease_expires() {
     let mut cluster = Cluster::new(Some(ms(30)));
     let (leader, node) = (cluster.leader, cluster.follower());

@@ -38,20 +38,17 @@ With --json, each finding has one of these faults:
 - separate clusters: A member belongs to another cluster. It may have the only copy of some writes.
 - removed: A removed member is still running.
 - changed address: The cluster looks for a member at its old address.
-- store full: The store has reached its quota, or is in a format below 8 and waits for disarm.
+- store full: The store has reached its quota.
 - store nearly full, disk nearly full, few file descriptors, behind: A member is close to a limit, or lags
   behind the leader.
 - too many clients: A member has reached --clients-max.
 - certificate expires: A certificate expires within 30 days. The doctor checks the members' certificates, its
   own, intermediate certificates, and their authority in --tls-authority.
 - certificate unusable, secret unusable: A member cannot use the current file, and would not start again.
-- different settings: The members differ in --read-lease, a member's --quota differs from the cluster's quota,
-  or --format-version holds back a new quota.
+- different settings: The members differ in --read-lease, or a member's --quota differs from the cluster's quota.
 - wrong clock: A member's clock differs from most others by more than a second.
 - archive stopped, archive gap: Nothing is being archived, or the archive lacks some changes.
 - mixed versions: A member has used an older format than the others for longer than --upgrade-time.
-
-Members report on their own disks, clocks and connections only from format 4 on.
 """
 
 
@@ -85,11 +82,10 @@ def run_doctor(args: argparse.Namespace) -> int:
     leader = facts.leader.name if facts.leader else None
     members = [member.name for member in facts.members]
     others = sorted(facts.silences.keys() - {it.address for it in facts.members}) if facts.answers else []
-    unchecked = [answer.name for answer in facts.member_answers if answer.report is None]
     if args.json:
         verdict = {"healthy": not findings, "findings": [finding._asdict() for finding in findings]}
         summary = {"other_addresses": others, "members": members, "leader": leader}
-        print(json.dumps({**verdict, **summary, "unchecked_disks": unchecked}))
+        print(json.dumps({**verdict, **summary}))
         return 1 if findings else 0
     if not findings:
         print(f"healthy: the leader is {leader}, and all members answer: {', '.join(members)}")
@@ -97,7 +93,4 @@ def run_doctor(args: argparse.Namespace) -> int:
         print(f"{number}. {finding.text}.\n     {finding.command}")
     if others:
         print(f"The URL also names {', '.join(others)}, where no member of this cluster answers.")
-    if unchecked:
-        names = ", ".join(unchecked)
-        print(f"Not checked: the disks, clocks and connections of {names}, which use an earlier format.")
     return 1 if findings else 0

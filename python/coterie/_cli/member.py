@@ -261,7 +261,7 @@ def _supervise(member: Member, stops: list[int], reloads: list[int]) -> None:
 def _reload(member: Member) -> None:
     try:
         # Request a status report, which also makes the member reread its secret and certificate files.
-        report = reports.report(runtime_of(member).client, context_of(member).timeout) or {}
+        report = reports.report(runtime_of(member).client, context_of(member).timeout)
         trouble = report.get("secret_trouble") or report.get("certificate_trouble")
     except CoterieError as error:
         trouble = str(error)

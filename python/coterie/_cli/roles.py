@@ -140,8 +140,6 @@ def run_roles(args: argparse.Namespace) -> None:
 
 def _show_caller(core: _coterie.ClientCore, args: argparse.Namespace) -> None:
     fields = report(core, args.timeout)
-    if fields is None:
-        raise ConfigError("the member runs a release, or with a --format-version, that has no roles")
     name = fields["caller"]
     is_trusted = fields["caller_is_trusted"]
     if args.json:

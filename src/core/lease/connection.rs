@@ -11,7 +11,7 @@
 //!   connection, its *lifeline*, on which the member sends nothing.
 //! - A running holder never sends it. It ends a connection with a reset instead.
 //!
-//! The handshake tells both ends whether their connection is direct, and whether the other end follows these rules.
+//! The handshake tells both ends whether their connection is direct.
 
 use std::collections::BTreeMap;
 
@@ -32,27 +32,18 @@ pub enum ConnectionEnd {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ConnectionTerms {
     /// Whether both ends see the same local and remote addresses, which shows that no proxy is between them.
-    /// Releases before 0.5.0 do not report their addresses.
     pub is_direct: bool,
-    /// Whether both ends know that a running holder ends its connections with a reset. Releases before 0.6.0 do not.
-    pub resets_while_running: bool,
 }
 
 impl ConnectionTerms {
     /// Whether a holder may tie its leases to the connection, because the member never mistakes it for dead.
     pub const fn may_hold(self) -> bool {
-        self.is_direct && self.resets_while_running
+        self.is_direct
     }
 
     /// Whether a member that sees this end may end the leases that are tied to the connection.
     pub const fn proves_exit(self, end: ConnectionEnd) -> bool {
-        self.is_direct
-            && match end {
-                ConnectionEnd::Closed => true,
-                // A client of 0.5.0 gives up its leases when it has lost its connections, unless it attaches again.
-                ConnectionEnd::Reset => !self.resets_while_running,
-                ConnectionEnd::Abandoned => false,
-            }
+        self.is_direct && matches!(end, ConnectionEnd::Closed)
     }
 }
 

@@ -44,9 +44,6 @@ pub(crate) struct LeaseTimes {
     ended_here: BTreeMap<LeaseId, u64>,
     /// Whether `ended_here` still has to be reported to the leader.
     pub(crate) unreported: bool,
-    /// For each lease whose holder, a client of 0.5.0, has closed one of its two connections: the attachment, and
-    /// whether the closed connection was the one to this member.
-    half_closed: BTreeMap<LeaseId, (u64, bool)>,
     /// The members whose process has died, each with the commit index at that time. A lease that was attached after
     /// that index survives, because its holder may be in the member's restarted process.
     dead: BTreeMap<NodeId, u64>,
@@ -114,7 +111,6 @@ impl LeaseTimes {
             self.terms.remove(&lease);
             self.detached.remove(&lease);
             self.ended_here.remove(&lease);
-            self.half_closed.remove(&lease);
             return;
         };
         self.terms.insert(lease, terms);
@@ -125,9 +121,6 @@ impl LeaseTimes {
             if ended.get(&lease).is_some_and(|attachment| *attachment < terms.attachment) {
                 ended.remove(&lease);
             }
-        }
-        if self.half_closed.get(&lease).is_some_and(|(attachment, _)| *attachment < terms.attachment) {
-            self.half_closed.remove(&lease);
         }
         self.count(now, lease, terms);
     }
@@ -188,22 +181,6 @@ impl LeaseTimes {
         // An attachment is the index of a log entry, and all entries up to `attachment_max` are applied. So an unknown
         // lease with an attachment in that range has ended.
         self.attachment(lease).map_or(attachment <= self.attachment_max, |latest| attachment < latest)
-    }
-
-    /// Records that a lease's holder has closed one of its two connections: the one to this member if `here`
-    /// is true, and otherwise the one to the reporting peer. Returns whether both are closed now.
-    pub(crate) fn close_half(&mut self, (lease, attachment): (LeaseId, u64), here: bool) -> bool {
-        match self.half_closed.get(&lease).copied() {
-            _ if self.is_outdated(lease, attachment) => false,
-            Some(half) if half == (attachment, !here) => self.half_closed.remove(&lease).is_some(),
-            Some((later, _)) if later > attachment => false,
-            _ => {
-                if self.half_closed.len() < DETACHED_MAX {
-                    self.half_closed.insert(lease, (attachment, here));
-                }
-                false
-            }
-        }
     }
 
     /// Records that a lease's holder has closed all its connections without releasing the lease. `here` is
@@ -501,19 +478,6 @@ mod tests {
         leases.detach(at(100), (7, 3), true);
         assert_eq!(leases.next_due(), Some(at(130)));
         assert_eq!(leases.ended_here(), [(7, 3)]);
-    }
-
-    #[test]
-    fn a_holder_is_gone_only_when_both_its_members_have_seen_the_same_attachment_close() {
-        let mut leases = leading();
-        assert!(!leases.close_half((7, 3), true));
-        assert!(!leases.close_half((7, 3), true), "the same connection");
-        assert!(!leases.close_half((7, 5), false), "another pair of connections");
-        assert!(!leases.close_half((7, 3), false), "the earlier pair");
-        assert!(leases.close_half((7, 5), true));
-        assert!(!leases.close_half((7, 5), true));
-        leases.note(at(0), false, vec![granted(7, 9)]);
-        assert!(leases.half_closed.is_empty());
     }
 
     #[test]

@@ -130,20 +130,10 @@ pub enum MemberRequest {
     #[tag(13)]
     Unwatch(u64),
     /// Ask for the member's health report, including its diagnostic log from the given record number on.
-    /// Answered at once with [`MemberAnswer::Report`]. Needs frame version 4.
+    /// Answered at once with [`MemberAnswer::Report`].
     #[tag(14)]
     Report(u64),
-    /// Like [`MemberRequest::Hold`], but the lease ends only when a second connection has closed, too (see
-    /// [`ReplicaRequest::HalfClosed`]). Only clients of 0.5.0 send this request.
-    #[tag(15)]
-    HoldHalf {
-        /// The lease that is held.
-        lease: LeaseId,
-        /// The attachment number, which identifies the holder's two connections.
-        attachment: u64,
-        /// The member at the other end of the second connection.
-        other: NodeId,
-    },
+    // Tag 15 is retired.
 }
 
 /// A membership change that affects one member.
@@ -323,8 +313,7 @@ pub enum ReplicaError {
     #[error("stopped: {0}")]
     #[tag(9)]
     Stopped(Cow<'static, str>),
-    /// The client could not prove that it belongs to the cluster. Before [`DENIED_FROM`], this also stands for
-    /// [`ReplicaError::Denied`].
+    /// The client could not prove that it belongs to the cluster.
     #[error("{0}")]
     #[tag(11)]
     Unauthorized(String),
@@ -338,9 +327,6 @@ pub enum ReplicaError {
     #[tag(10)]
     Unknown,
 }
-
-/// The first frame version that has [`ReplicaError::Denied`].
-pub const DENIED_FROM: u16 = 9;
 
 /// The `limit` of [`ReplicaError::Overloaded`] for a client that has too many watches.
 pub const WATCHES_LIMIT: &str = "watches_max";
@@ -371,7 +357,6 @@ impl MemberRequest {
             Self::Detached { lease, attachment } => ReplicaRequest::Detached { lease, attachment },
             Self::Transfer(to) => ReplicaRequest::Raft(raft::RaftRequest::Transfer { to }),
             Self::Hold { .. }
-            | Self::HoldHalf { .. }
             | Self::Status
             | Self::Members
             | Self::Change(_)

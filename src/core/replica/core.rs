@@ -167,11 +167,6 @@ impl Replica {
         }
     }
 
-    /// Whether `attachment` is the lease's latest attachment. An attachment ties a lease to its holder's connection.
-    pub fn is_attached(&self, lease: LeaseId, attachment: u64) -> bool {
-        self.leases.attachment(lease) == Some(attachment)
-    }
-
     /// Whether the lease has ended or has an attachment newer than `attachment`, according to the applied entries.
     pub fn is_outdated(&self, lease: LeaseId, attachment: u64) -> bool {
         self.leases.is_outdated(lease, attachment)
@@ -231,7 +226,6 @@ impl Protocol for Replica {
                     self.leases.detach(now, lease, false);
                 }
             }
-            ReplicaMessage::HalfClosed(leases) => self.note_connection_closed(now, &leases, false),
             ReplicaMessage::Transfer { term, to } if term == self.raft.term() => {
                 let asked = self.next_request();
                 self.ask_raft(now, asked, RaftRequest::Transfer { to }, out);
@@ -321,7 +315,6 @@ impl Protocol for Replica {
                 self.update_leadership(now);
                 self.leases.detach(now, (lease, attachment), true);
             }
-            ReplicaRequest::HalfClosed { other, leases } => self.take_half_closed(now, other, &leases, out),
             ReplicaRequest::Abandon(ids) => self.expire_deadlines(now, ids, out),
             ReplicaRequest::Woken(woken) => self.take_woken(woken, out),
             ReplicaRequest::Noted { anew, leases, revision } => {

@@ -87,12 +87,9 @@ pub enum ReplicaMessage {
     /// the connections that its attachment number identifies, without releasing the lease.
     #[tag(6)]
     Detached(Vec<(LeaseId, u64)>),
-    /// The holders of these leases have closed their connections to the sender. Each holder is a client of 0.5.0 with
-    /// a second connection, to the receiver. Members of earlier releases do not understand this message.
-    #[tag(7)]
-    HalfClosed(Vec<(LeaseId, u64)>),
+    // Tag 7 is retired.
     /// Asks the leader of `term` to transfer leadership. No reply is sent, because the sender will see who
-    /// becomes leader. A member understands this message only if it also supports [`ReplicaMessage::HalfClosed`].
+    /// becomes leader.
     #[tag(8)]
     Transfer {
         /// The term in which the receiver is believed to lead.
@@ -100,8 +97,7 @@ pub enum ReplicaMessage {
         /// The voter that should become the leader.
         to: NodeId,
     },
-    /// Asks a voter for its wall clock. Members below [`AGREED_TIME_FROM`](crate::state::AGREED_TIME_FROM) do not
-    /// understand this message.
+    /// Asks a voter for its wall clock.
     #[tag(9)]
     AskClock {
         /// The sender's monotonic clock, in nanoseconds.
@@ -332,14 +328,6 @@ pub enum ReplicaRequest {
         /// The attachment number, which identifies the closed connection. The report has no effect if the
         /// holder has attached a newer connection since then.
         attachment: u64,
-    },
-    /// A client of 0.5.0 has closed its connection to this member, but still has a second connection. When that
-    /// one closes too, the leases are [detached](ReplicaRequest::Detached).
-    HalfClosed {
-        /// The member at the other end of the second connection.
-        other: NodeId,
-        /// The holder's leases, each with the attachment number that identifies its connections.
-        leases: Vec<(LeaseId, u64)>,
     },
     /// Stop waiting for these requests, as if their deadlines had passed. This does not cancel membership
     /// changes or leadership transfers.

@@ -51,8 +51,6 @@ pub enum ReplicaMutant {
     NothingExpires,
     /// The cluster switches to new command semantics although one member does not support them.
     UpgradeOfAMajority,
-    /// A lease ends when one of its holder's two connections is closed.
-    OneConnectionEndsALease,
 }
 
 #[cfg(feature = "mutants")]
@@ -64,7 +62,6 @@ impl ReplicaMutant {
         Self::NewLeaderGrantsNoTime,
         Self::NothingExpires,
         Self::UpgradeOfAMajority,
-        Self::OneConnectionEndsALease,
     ];
 }
 

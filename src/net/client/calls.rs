@@ -653,8 +653,9 @@ mod tests {
         Client::new(Arc::new(FakeMember(member)), ClientSettings::default())
     }
 
+    /// Returns a put that no batch can hold.
     fn command(n: usize) -> StoreCommand {
-        StoreCommand::Put(Put::new(Bytes::from(n.to_string()), Bytes::new()))
+        StoreCommand::Put(Put { previous: true, ..Put::new(Bytes::from(n.to_string()), Bytes::new()) })
     }
 
     /// Runs a put and returns its failure. The member answers each attempt with the next error in `errors`.

@@ -6,12 +6,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::base::id::{NodeId, RequestId};
+use coterie_core::base::id::RequestId;
 use coterie_core::base::time::Instant;
 use coterie_core::base::wire::frame::{self, Frame};
 use coterie_core::base::wire::{Encode, Malformed};
 use coterie_core::replica::asks::{
-    ASKS, AnswerEnvelope, DENIED_FROM, MemberAnswer, MemberResult, REPLIES, ReplicaError, RequestEnvelope,
+    ASKS, AnswerEnvelope, MemberAnswer, MemberResult, REPLIES, ReplicaError, RequestEnvelope,
 };
 use coterie_core::replica::{ConnectionLeases, ConnectionTerms, Replica};
 use coterie_core::store::{Caller, LeaseId};
@@ -22,8 +22,8 @@ use super::clock;
 use super::inbox::{Inbox, MemberInput, RequestSource};
 use super::shared::MemberShared;
 use crate::rpc::{
-    Agreement, CLIENT_PAYLOAD_MAX, FrameReader, OutgoingBytes, PEER_PAYLOAD_MAX, PING, PresentedCertificate,
-    Priority, REPLY_PAYLOAD_MAX, Receiving, SILENCE_MAX, Sending, StreamEnd, UntilEnd, ping,
+    Agreement, CLIENT_PAYLOAD_MAX, FrameReader, OutgoingBytes, PING, PresentedCertificate, Priority,
+    REPLY_PAYLOAD_MAX, Receiving, SILENCE_MAX, Sending, StreamEnd, UntilEnd, ping,
 };
 use crate::system::{ExitWatch, locked};
 
@@ -37,12 +37,8 @@ pub(super) struct ServedConnection {
     out: OutgoingBytes,
     /// The version that was agreed on with the client.
     version: u16,
-    /// See [`Agreement::parts`].
-    parts: Option<u16>,
     /// The replies from the current batch of inputs.
     replies: Mutex<AnswerBatch>,
-    /// See [`Agreement::reads_large_replies`].
-    pub(super) reads_large_replies: bool,
     pub(super) terms: ConnectionTerms,
     exit: ExitWatch,
     /// The leases that count towards the client's limit.
@@ -51,9 +47,8 @@ pub(super) struct ServedConnection {
     waiting: AtomicUsize,
     /// Signals that replies were sent, so that there may be room for more requests.
     room: Notify,
-    /// The leases that are tied to this connection. Those of a client of 0.5.0 are grouped by witness: another member,
-    /// to which it keeps a second connection for the same leases.
-    pub(super) holds: Mutex<BTreeMap<Option<NodeId>, ConnectionLeases>>,
+    /// The leases that are tied to this connection.
+    pub(super) holds: Mutex<ConnectionLeases>,
     /// The client's watches, keyed by the ids that the client gave them. Each value is the id of the watch's
     /// pending request to the replica.
     pub(super) watches: Mutex<BTreeMap<u64, RequestId>>,
@@ -92,17 +87,14 @@ impl ServedConnection {
         peer_certificate: Option<PresentedCertificate>,
         exit: ExitWatch,
     ) -> Self {
-        let Agreement { version, reads_large_replies, terms, .. } = *agreed;
+        let Agreement { version, terms, .. } = *agreed;
         let out = OutgoingBytes::new(OUT_BYTES_MAX);
-        let parts = agreed.parts();
         Self {
             has_named_secret: !caller.is_trusted && agreed.hello.user().is_some(),
             caller,
             peer_certificate,
             out,
             version,
-            parts,
-            reads_large_replies,
             terms,
             exit,
             ..Self::default()
@@ -134,18 +126,15 @@ impl ServedConnection {
 
     /// Replaces a reply that is too large for the client with an error. The client would treat an oversized
     /// frame as a broken connection.
-    pub(super) fn fit(&self, reply: MemberResult) -> MemberResult {
+    pub(super) fn fit(reply: MemberResult) -> MemberResult {
         // Leave a few bytes for the rest of the frame.
-        let limit = if self.reads_large_replies { REPLY_PAYLOAD_MAX } else { PEER_PAYLOAD_MAX } - 64;
+        let limit = REPLY_PAYLOAD_MAX - 64;
         match reply {
             Ok(MemberAnswer::Queried(answer)) if answer.len() > limit => {
                 Err(ReplicaError::TooLarge { bytes: answer.len() as u64, limit: limit as u64 })
             }
             // Report an unknown outcome, because any other error would mean that the command had no effect.
             Ok(MemberAnswer::Result { result, .. }) if result.len() > limit => Err(ReplicaError::Unknown),
-            Err(ReplicaError::Denied(why)) if self.version < DENIED_FROM => {
-                Err(ReplicaError::Unauthorized(why))
-            }
             reply => reply,
         }
     }
@@ -204,24 +193,12 @@ impl ServedConnection {
         head
     }
 
-    /// Records that a lease's holder uses this connection. If the holder keeps a second connection for the
-    /// lease, `other` is the member at its far end.
-    pub(super) fn hold(&self, lease: LeaseId, attachment: u64, other: Option<NodeId>, replica: &Replica) {
+    /// Records that a lease's holder uses this connection.
+    pub(super) fn hold(&self, lease: LeaseId, attachment: u64, replica: &Replica) {
         self.exit.begin();
         let is_outdated = |lease, attachment| replica.is_outdated(lease, attachment);
-        let mut holds = locked(&self.holds);
-        if !holds.contains_key(&other) {
-            // The client has a new witness. Forget each earlier witness whose lease attachments are all outdated.
-            holds.retain(|_, held| held.iter().any(|(lease, attachment)| !is_outdated(lease, attachment)));
-        }
-        holds.entry(other).or_default().insert(lease, attachment, is_outdated);
+        locked(&self.holds).insert(lease, attachment, is_outdated);
         locked(&self.lease_count).add(lease, attachment, replica);
-    }
-
-    /// Returns whether any lease that the client has held over this connection is still attached to it.
-    pub(super) fn holds_any(&self, replica: &Replica) -> bool {
-        let is_held = |(lease, attachment)| replica.is_attached(lease, attachment);
-        locked(&self.holds).values().flat_map(ConnectionLeases::iter).any(is_held)
     }
 
     /// Returns the grace period that the client has asked for, and resets it to zero.
@@ -266,7 +243,7 @@ impl ServedConnection {
     ) {
         let exchange = async {
             let end = tokio::select! {
-                sent = self.out.run(sending, self.parts, &shared.counters) => StreamEnd::from(sent.err()?),
+                sent = self.out.run(sending, self.version, &shared.counters) => StreamEnd::from(sent.err()?),
                 Err(end) = self.receive(receiving, shared) => end,
             };
             end.count(&shared.counters);

@@ -400,7 +400,7 @@ impl Driver {
     fn reply(&mut self, asker: RequestSource, reply: MemberResult) {
         let mut reply = self.report_denial(&asker, reply);
         if let Some(connection) = asker.connection() {
-            reply = connection.fit(self.withhold_from_named_secret(connection, reply));
+            reply = ServedConnection::fit(self.withhold_from_named_secret(connection, reply));
         }
         match asker {
             RequestSource::Local(respond) => respond(reply),

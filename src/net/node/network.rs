@@ -245,8 +245,8 @@ impl MemberNetwork {
         }
     }
 
-    /// Returns whether a peer is connected, and so can receive a [`ReplicaMessage::Transfer`].
-    pub(super) fn takes_transfers(&self, peer: NodeId) -> bool {
+    /// Returns whether this member has a connection to a peer.
+    pub(super) fn is_connected(&self, peer: NodeId) -> bool {
         self.by_id.borrow().get(&peer).is_some_and(|peer| peer.up.get())
     }
 
@@ -536,7 +536,6 @@ impl MemberNetwork {
         let agreement = connection.agreement;
         let id = agreement.hello.id;
         let version = agreement.version;
-        let parts = agreement.parts();
         let certificate = connection.certificate.as_ref();
         self.trust.dialled.borrow_mut().extend(certificate.map(|it| (id, it.owner.clone())));
         peer.id.set(Some(id));
@@ -552,7 +551,7 @@ impl MemberNetwork {
         self.report(MemberInput::Met(agreement.clone()));
         self.report(MemberInput::Link(id, PeerLink::Up));
         tokio::select! {
-            _ = peer.out.run(&mut connection.sending, parts, &self.shared.counters) => {}
+            _ = peer.out.run(&mut connection.sending, version, &self.shared.counters) => {}
             // The peer sends nothing on this connection, so this read returns only when the connection ends.
             // It needs no timeout, because TCP detects a lost peer when outgoing data goes unacknowledged.
             _ = connection.receiving.read_u8() => {}

@@ -55,24 +55,11 @@ pub struct Agreement {
     pub hello: Hello,
     /// The protocol version of frames in both directions. It is the newest version that both ends support.
     pub version: u16,
-    /// Whether the other end can read large frames in parts. Members and clients of earlier releases cannot.
-    pub reads_parts: bool,
-    /// Whether the other end can read client replies of up to
-    /// [`REPLY_PAYLOAD_MAX`](super::REPLY_PAYLOAD_MAX) bytes, and can receive watch events in pieces. Clients of
-    /// earlier releases cannot.
-    pub reads_large_replies: bool,
     /// What the end of the connection says about a client.
     pub terms: ConnectionTerms,
     /// The [identity](coterie_core::store::Store::identity) of the accepting end's cluster. It is 0 if that member has
     /// not learned it yet.
     pub identity: u64,
-}
-
-impl Agreement {
-    /// Returns the frame version for splitting large messages into parts, or `None` if the other end cannot read parts.
-    pub(crate) fn parts(&self) -> Option<u16> {
-        self.reads_parts.then_some(self.version)
-    }
 }
 
 /// A member's name and address. They are used to find the member, and to tell it apart from a process that
@@ -222,9 +209,9 @@ struct WireHello {
     proves: bool,
     challenge: Bytes,
     hello: Hello,
+    // The four flags are always true. Releases up to 0.9.0 read them.
     reads_parts: LaterField<bool>,
     reads_large_replies: LaterField<bool>,
-    /// Always true. Without it, a member of 0.9.0 forwards no transfer of the leadership.
     can_witness: LaterField<bool>,
     /// See [`NetworkStream::route`].
     route: LaterField<Option<u32>>,
@@ -232,7 +219,7 @@ struct WireHello {
     identity: LaterField<u64>,
 }
 
-/// A field that earlier releases do not send. If it is missing, it decodes as its default.
+/// A field that decodes as its default if it is missing, so that the hello of an old release gets a proper refusal.
 struct LaterField<T>(T);
 
 impl<T: Encode> Encode for LaterField<T> {
@@ -394,13 +381,8 @@ impl WireHello {
         Agreement {
             hello: self.hello,
             version: version.min(self.version_max),
-            reads_parts: self.reads_parts.0,
-            reads_large_replies: self.reads_large_replies.0,
             identity: self.identity.0,
-            terms: ConnectionTerms {
-                is_direct: route.is_some() && route == self.route.0,
-                resets_while_running: self.resets_while_running.0,
-            },
+            terms: ConnectionTerms { is_direct: route.is_some() && route == self.route.0 },
         }
     }
 }
@@ -525,7 +507,6 @@ mod tests {
             for (end, (other, identity)) in ends.into_iter().zip([("b", 7), ("a", 0)]) {
                 let agreed = end.expect("welcome");
                 assert_eq!(agreed.identity, identity);
-                assert!(agreed.reads_parts && agreed.reads_large_replies);
                 assert_eq!(
                     (agreed.hello, agreed.version, agreed.terms.may_hold()),
                     (hello(other), VERSION, true)
@@ -597,20 +578,11 @@ mod tests {
     }
 
     #[test]
-    fn ends_of_earlier_releases_say_nothing_about_parts_and_get_none() {
-        let mut sent = WireHello::new(hello("a"), VERSION, None, Some(7)).expect("random bytes").to_bytes();
-        let read = |part| decode::<WireHello>(part).expect("a hello").agree(VERSION, Some(7));
-        sent.truncate(sent.len() - 8);
-        assert!(read(sent.clone()).terms.may_hold());
-        sent.truncate(sent.len() - 1);
-        assert!(read(sent.clone()).terms.is_direct && !read(sent.clone()).terms.may_hold());
-        sent.truncate(sent.len() - 5);
-        assert!(!read(sent.clone()).terms.is_direct);
-        sent.truncate(sent.len() - 1);
-        assert!(read(sent.clone()).reads_large_replies);
-        sent.truncate(sent.len() - 1);
-        assert!(read(sent.clone()).reads_parts && !read(sent.clone()).reads_large_replies);
-        sent.truncate(sent.len() - 1);
-        assert_eq!(read(sent).parts(), None);
+    fn the_short_hello_of_the_first_release_is_refused_for_its_format() {
+        let ours = WireHello::new(hello("a"), 1, None, Some(7)).expect("random bytes");
+        let mut sent = ours.to_bytes();
+        sent.truncate(sent.len() - 17);
+        let refusal = decode::<WireHello>(sent).expect("a hello").refusal(&ours.hello.cluster, VERSION, None);
+        assert_eq!(refusal, Some(HandshakeRefusal::Version { min: PROTOCOL_MIN, max: VERSION }));
     }
 }

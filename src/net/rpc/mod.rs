@@ -78,8 +78,7 @@ impl CredentialError {
 pub const PEER_PAYLOAD_MAX: usize = 64 << 20;
 /// The maximum payload size of a frame from a client, in bytes.
 pub const CLIENT_PAYLOAD_MAX: usize = 8 << 20;
-/// The maximum payload size of a frame sent to a client, in bytes. For clients of earlier releases, the limit
-/// is [`PEER_PAYLOAD_MAX`].
+/// The maximum payload size of a frame sent to a client, in bytes.
 pub const REPLY_PAYLOAD_MAX: usize = 2 << 30;
 /// The time limit for completing a handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,8 +1,7 @@
 //! The send queue of a connection.
 //!
 //! Small messages overtake large ones. A client's commands stay in order, but read requests and lease renewals
-//! overtake them. Log entries stay in order, but heartbeats and votes overtake them. A large message is sent in parts
-//! if the other end announced support for parts in the handshake. Releases before 0.3.0 receive large messages whole.
+//! overtake them. Log entries stay in order, but heartbeats and votes overtake them. A large message is sent in parts.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -118,12 +117,12 @@ impl OutgoingBytes {
         queue.large_bytes = 0;
     }
 
-    /// Writes queued bytes to `out` until the queue is closed or the connection fails. If `parts` is `Some(version)`,
-    /// large messages are split into frames of that version, so that urgent messages can overtake them.
+    /// Writes queued bytes to `out` until the queue is closed or the connection fails. Large messages are split
+    /// into frames of `version`, so that urgent messages can overtake them.
     pub async fn run(
         &self,
         out: &mut (impl AsyncWrite + Unpin),
-        parts: Option<u16>,
+        version: u16,
         counters: &Counters,
     ) -> std::io::Result<()> {
         let mut bytes = Vec::new();
@@ -134,7 +133,7 @@ impl OutgoingBytes {
             if bytes.capacity() > KEPT_MAX {
                 bytes = Vec::new();
             }
-            let closed = self.take(&mut bytes, parts, &mut large);
+            let closed = self.take(&mut bytes, version, &mut large);
             if !bytes.is_empty() {
                 out.write_all(&bytes).await?;
                 // Without a flush, TLS may keep the last bytes in its buffer.
@@ -151,7 +150,7 @@ impl OutgoingBytes {
 
     /// Fills `into`, which must be empty, with the next bytes to send. Urgent messages come first, followed
     /// by a block of bulk data or the next part of `large`. Returns whether the queue is closed.
-    fn take(&self, into: &mut Vec<u8>, parts: Option<u16>, large: &mut LargeBlock) -> bool {
+    fn take(&self, into: &mut Vec<u8>, version: u16, large: &mut LargeBlock) -> bool {
         let mut queue = locked(&self.queue);
         std::mem::swap(&mut queue.urgent, into);
         // Skip bulk data if there are many urgent bytes to send. Also skip it while `large` has unsent parts,
@@ -163,7 +162,7 @@ impl OutgoingBytes {
             queue.bulk_bytes -= block.len();
             // Split a block only if its last message is larger than `PART_BYTES`. A block accepts no more messages
             // once it reaches `BLOCK_BYTES`, so any excess over `BLOCK_BYTES` belongs to the last message.
-            if parts.is_some() && block.len() >= BLOCK_BYTES + PART_BYTES {
+            if block.len() >= BLOCK_BYTES + PART_BYTES {
                 *large = LargeBlock { block, sent: 0 };
             } else {
                 if into.is_empty() {
@@ -179,7 +178,7 @@ impl OutgoingBytes {
         let closed = queue.closed;
         drop(queue);
         // Copy and checksum the part outside the lock, so that `push` is not blocked meanwhile.
-        if let Some(version) = parts.filter(|_| !large.is_sent()) {
+        if !large.is_sent() {
             large.write_part(version, into);
         }
         closed
@@ -252,7 +251,7 @@ mod tests {
         }
         let (mut near, mut far) = tokio::io::duplex(1 << 10);
         let counters = Counters::default();
-        let sends = async { queue.run(&mut near, None, &counters).await.expect("open") };
+        let sends = async { queue.run(&mut near, VERSION, &counters).await.expect("open") };
         let reads = async {
             let mut bytes = vec![0; BLOCK_BYTES / 2];
             far.read_exact(&mut bytes).await.expect("half of the first message");
@@ -268,7 +267,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn urgent_messages_pass_the_rest_of_a_large_one_if_the_other_end_reads_parts() {
+    async fn urgent_messages_pass_the_rest_of_a_large_one() {
         const LARGE: usize = 1 << 20;
         let queue = OutgoingBytes::new(1 << 30);
         let write = |priority, kind, bytes: usize| {
@@ -280,7 +279,7 @@ mod tests {
         write(Priority::Bulk, 12, 1);
         let (mut near, far) = tokio::io::duplex(1 << 10);
         let counters = Counters::default();
-        let sends = async { queue.run(&mut near, Some(VERSION), &counters).await.expect("open") };
+        let sends = async { queue.run(&mut near, VERSION, &counters).await.expect("open") };
         let reads = async {
             let mut frames = FrameReader::new(far, LARGE, VERSION);
             let mut kinds = Vec::new();

@@ -34,10 +34,6 @@ impl Subject for Replica {
         };
         match random.below(28) {
             20..24 => ReplicaRequest::Lease { lease: random.below(5), renew: random.below(3) > 0, deadline },
-            24 if random.below(2) == 0 => ReplicaRequest::HalfClosed {
-                other: NodeId(1 + random.below(3)),
-                leases: vec![(random.below(5), random.below(4))],
-            },
             24 => ReplicaRequest::Detached { lease: random.below(5), attachment: random.below(4) },
             25 => ReplicaRequest::Noted {
                 anew: random.below(8) == 0,
@@ -157,9 +153,6 @@ impl Subject for Replica {
             }
             (4, _) if random.below(3) == 0 => {
                 ReplicaMessage::Transfer { term: random.below(4), to: NodeId(random.below(5)) }
-            }
-            (4, _) if random.below(2) == 0 => {
-                ReplicaMessage::HalfClosed(vec![(random.below(5), random.below(4))])
             }
             (4, _) => ReplicaMessage::Detached(
                 (0..random.below(4)).map(|_| (random.below(5), random.word())).collect(),

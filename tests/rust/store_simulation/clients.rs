@@ -91,8 +91,8 @@ struct ReleaseProbes {
 #[derive(Clone, Debug)]
 pub struct StoreClient {
     number: u64,
-    /// See [`Clients::have_witnesses`].
-    has_witness: bool,
+    /// See [`Clients::are_remote`].
+    is_remote: bool,
     random: Random,
     session: Option<SessionId>,
     sequence: u64,
@@ -186,9 +186,9 @@ pub(super) fn store_clients(
     operator: Option<Operator>,
 ) -> StoreClients {
     let mut random = Random::new(mix(seed ^ 0x7061_7472_6f6e_7321));
-    let have_witnesses = clients.have_witnesses;
-    let each = (0..clients.count)
-        .map(|number| StoreClient::new(number, have_witnesses && number > 0, random.split()));
+    let are_remote = clients.are_remote;
+    let each =
+        (0..clients.count).map(|number| StoreClient::new(number, are_remote && number > 0, random.split()));
     // Floating-point division gives the same result everywhere. An invalid rate counts as 0.
     let interval = Duration::from_nanos((clients.count as f64 * 1e9 / clients.rate.max(0.0)) as u64);
     let script = Script { clients, members, probes: ReleaseProbes::default() };
@@ -258,16 +258,16 @@ impl SimulatedClient for StoreClient {
         let Some((request, intent)) = self.draw(clients, node, deadline, asks.now()) else {
             let detached = self.lease.take().filter(|_| clients.actions.contains(&Action::Detach));
             if let Some(holding) = detached {
-                self.disconnect(&holding, true, script.members, asks);
+                Self::disconnect(&holding, asks);
             }
             return None;
         };
-        // The previous member reports the disconnection before the client attaches at another member.
+        // The previous member may report the disconnection before the client attaches at another member.
         if let Intent::Command(_, StoreCommand::Attach { .. }, _) = &intent
             && let Some(holding) = self.lease.clone()
+            && (!self.is_remote || self.chance(3))
         {
-            let closes_both = self.has_witness && self.chance(3);
-            self.disconnect(&holding, closes_both, script.members, asks);
+            Self::disconnect(&holding, asks);
         }
         // A client revokes its lease before it closes its session, without waiting for the answer.
         if let Intent::Closing = &intent
@@ -357,10 +357,10 @@ impl SimulatedClient for StoreClient {
 }
 
 impl StoreClient {
-    const fn new(number: u64, has_witness: bool, random: Random) -> Self {
+    const fn new(number: u64, is_remote: bool, random: Random) -> Self {
         Self {
             number,
-            has_witness,
+            is_remote,
             random,
             session: None,
             sequence: 0,
@@ -375,29 +375,17 @@ impl StoreClient {
         }
     }
 
-    /// Closes the connection to the client's member and, if `closes_both`, also the one to its witness, which
-    /// is the next member.
+    /// Closes the connection to the client's member.
     fn disconnect<P: Serves<Self>>(
-        &self,
         &Holding { lease, attachment, home, .. }: &Holding,
-        closes_both: bool,
-        members: u64,
         asks: &mut LoadRequests<'_, P>,
     ) {
-        if !self.has_witness {
-            asks.request(home, ReplicaRequest::Detached { lease, attachment });
-            return;
-        }
-        let (witness, leases) = (NodeId(home.0 % members + 1), vec![(lease, attachment)]);
-        asks.request(home, ReplicaRequest::HalfClosed { other: witness, leases: leases.clone() });
-        if closes_both {
-            asks.request(witness, ReplicaRequest::HalfClosed { other: home, leases });
-        }
+        asks.request(home, ReplicaRequest::Detached { lease, attachment });
     }
 
     /// Returns the `home` of a lease granted at `node`: the member whose crash ends the lease, or 0 for none.
     const fn home(&self, node: NodeId) -> u64 {
-        if self.has_witness { 0 } else { node.0 }
+        if self.is_remote { 0 } else { node.0 }
     }
 
     fn draw_member(&mut self, members: u64) -> NodeId {

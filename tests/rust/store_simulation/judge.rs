@@ -58,8 +58,6 @@ pub struct Judge {
     /// The requests sent in a session that its client already knew to be closed.
     late: BTreeSet<RequestId>,
     grace: Option<Duration>,
-    /// For each attachment of a lease: the member that saw the first of its two connections close.
-    half_closed: BTreeMap<Index, NodeId>,
     /// For each attachment whose connections have all closed: when its holder stops relying on the lease.
     cut_off: BTreeMap<Index, Instant>,
     /// The members that have crashed, which also ends the lease holders in their processes.
@@ -172,7 +170,6 @@ impl Judge {
             known_closed: BTreeSet::new(),
             late: BTreeSet::new(),
             grace: scenario.replica.grace,
-            half_closed: BTreeMap::new(),
             cut_off: BTreeMap::new(),
             crashed: BTreeSet::new(),
             has_false_refusals: (scenario.world.faults.faults.iter())
@@ -421,19 +418,12 @@ impl Judge {
                 self.touch(at, *lease);
             }
             ReplicaRequest::Detached { lease, attachment } => self.disconnected(at, *lease, *attachment),
-            ReplicaRequest::HalfClosed { leases, .. } => {
-                for &(lease, attachment) in leases {
-                    if *self.half_closed.entry(attachment).or_insert(node) != node {
-                        self.disconnected(at, lease, attachment);
-                    }
-                }
-            }
             _ => {}
         }
     }
 
-    /// Records that the last connection of an attachment has closed. Its holder stops relying on the lease as late as
-    /// any does: a client of 0.5.0 does so after three quarters of the grace period.
+    /// Records that the last connection of an attachment has closed. Its holder stops relying on the lease
+    /// after three quarters of the grace period.
     fn disconnected(&mut self, at: Instant, lease: LeaseId, attachment: Index) {
         self.touch(at, lease);
         if let Some(grace) = self.grace {

@@ -62,10 +62,9 @@ pub struct Clients {
     pub ttl: Duration,
     /// The timeout of each request. A client waits between a quarter of this time and twice this time.
     pub timeout: Duration,
-    /// Whether all clients but the first hold their leases through connections to two members. A client
-    /// without such a witness has one connection, and its lease ends with that member, as if it ran in the
-    /// member's process.
-    pub have_witnesses: bool,
+    /// Whether all clients but the first run in processes of their own. The lease of any other client ends with its
+    /// member, as if it ran in the member's process.
+    pub are_remote: bool,
 }
 
 /// Returns the limits of the simulated stores. The history is so short that it is compacted constantly.
@@ -92,10 +91,10 @@ impl Scenario {
             locks: pick([1, 1, 2, 3]),
             ttl: ms(pick([400, 800, 1_500, 4_000])),
             timeout: ms(pick([200, 500, 500, 1_000])),
-            have_witnesses: false,
+            are_remote: false,
         };
         let grace = pick([0, 0, 30, 200]);
-        clients.have_witnesses = grace > 0 && bare.world.members > 1;
+        clients.are_remote = grace > 0 && bare.world.members > 1;
         let mut raft = bare.raft;
         if bare.world.network.latency.tail + bare.world.disk.sync.tail >= ms(10) {
             // A store's snapshots are large, and each chunk waits for the previous one. If a transfer took

@@ -81,7 +81,7 @@ impl Holder {
     }
 
     fn suffer(&mut self, incident: Incident, members: &mut Members, rule: Rule) {
-        let terms = ConnectionTerms { is_direct: members.random.below(2) == 0, resets_while_running: true };
+        let terms = ConnectionTerms { is_direct: members.random.below(2) == 0 };
         let Some(end) = incident.seen_as(terms.is_direct) else { return };
         if rule(terms, end) {
             members.world.request(

@@ -101,4 +101,4 @@ def was_removed(member: Member) -> bool:
 
 
 def _report(member: Member) -> reports.Report:
-    return reports.report(runtime_of(member).client, _TIMEOUT) or {}
+    return reports.report(runtime_of(member).client, _TIMEOUT)

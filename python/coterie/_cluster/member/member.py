@@ -141,8 +141,8 @@ class Member(Client):
         The number of writes after which the member takes a snapshot and deletes the older log. It takes the snapshot
         earlier if the writes reach 32 MiB. After a larger snapshot, it waits until the log is as large as that one.
     format_version : int, optional
-        The newest version of the network and file formats that this member writes; by default the version of this
-        release. During a rolling upgrade, set it to the version of the old release to keep a downgrade possible.
+        The newest version of the network and file formats that this member writes, at least 9; by default the version
+        of this release. During a rolling upgrade, set it to the version of the old release to keep a downgrade possible.
     audit : path-like, optional
         A file to which the member appends each change and each refused change, with the user's name. Each member needs
         its own file, and all members write the same lines of JSON. ``coterie audit verify`` checks the files.

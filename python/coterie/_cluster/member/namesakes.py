@@ -67,7 +67,7 @@ class NamesakeCheck:
         view = leader and self._prober.view_at(leader.address)
         if view is None or view.leader != view.id:
             raise _may_run(namesake, "the leader, which would know, does not answer")
-        report = view.report or {}
+        report = view.report
         for peer in report.get("peers", ()):
             if peer["id"] != namesake.id:
                 continue

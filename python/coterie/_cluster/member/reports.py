@@ -11,7 +11,7 @@ from coterie._cluster.client.cores import Core
 from coterie._cluster.client.rules import NO_RECORDS
 from coterie._cluster.client.values import MemberInfo, members_of
 from coterie._coterie import ClientCore
-from coterie.exceptions import AuthError, RequestError, _refusal_of
+from coterie.exceptions import AuthError
 
 #: The prefix of the keys and the lock name that `coterie archive` uses.
 ARCHIVE = "coterie/archive/"
@@ -100,8 +100,7 @@ class MemberView(NamedTuple):
     committed: int
     applied: int
     members: list[MemberInfo]
-    #: None if the member runs a release that is too old to send reports.
-    report: Report | None
+    report: Report
 
 
 class ArchiveState(NamedTuple):
@@ -142,15 +141,10 @@ def latest_view(views: Iterable[MemberView]) -> MemberView | None:
     return max(views, key=lambda view: (view.leader == view.id, view.term, view.committed), default=None)
 
 
-def report(core: ClientCore, timeout: float, first_record: int = NO_RECORDS) -> Report | None:
-    """Return the report of the member to which a client is connected; None if its release has none."""
+def report(core: ClientCore, timeout: float, first_record: int = NO_RECORDS) -> Report:
+    """Return the report of the member to which a client is connected."""
     asked = time.time()
-    try:
-        fields: Report = json.loads(core.report(first_record, timeout))
-    except RequestError as error:
-        if _refusal_of(error) == "unsupported":
-            return None
-        raise
+    fields: Report = json.loads(core.report(first_record, timeout))
     # The member read its clock between `asked` and now. The offset is how far its time lies outside that interval.
     fields["ahead"] = fields["time"] - min(max(fields["time"], asked), time.time())
     return fields

@@ -251,7 +251,7 @@ def _unformed(facts: Facts) -> Iterator[Finding]:
         is_restored = answer.id & 1 == 0
         # Skip a member that has no cluster yet but can join the existing one by itself. Restored members cannot.
         if not answer.members and (is_restored or not facts.members):
-            names = " and ".join((answer.report or {}).get("awaited", ()))
+            names = " and ".join(answer.report.get("awaited", ()))
             awaited = names or "the other members in its --peers"
             text = f"{answer.name} ({address}) waits for {awaited}: at the first start, all members must run"
             if is_restored:

@@ -174,7 +174,7 @@ class Facts:
     @property
     def reports(self) -> list[Report]:
         """The reports of the members, in the order of their names."""
-        by_name = {answer.name: answer.report for answer in self.member_answers if answer.report}
+        by_name = {answer.name: answer.report for answer in self.member_answers}
         return [by_name[name] for name in sorted(by_name)]
 
     def check_network(self, *, is_first: bool) -> None:

@@ -13,7 +13,7 @@ from coterie._cluster.client.values import members_of
 from coterie._cluster.connect.urls import member_addresses
 from coterie._cluster.member.dialer import Dialer
 from coterie._cluster.member.reports import report
-from coterie.exceptions import AuthError, CoterieError, RequestError, UnavailableError
+from coterie.exceptions import AuthError, CoterieError, UnavailableError
 
 #: The levels of log records, the least urgent first.
 LEVELS = ("debug", "info", "warning", "error")
@@ -79,8 +79,6 @@ class _Reader:
         """Return the new records."""
         self.others = {member.address: member.name for member in members_of(self.core.members(timeout))}
         reply = report(self.core, timeout, self._next)
-        if reply is None:
-            raise RequestError("it runs a release, or with a --format-version, that keeps no records")
         if reply["records"] is None:
             raise AuthError("only administrators may read the logs, because they name keys and users")
         self.name = reply["name"]

@@ -192,34 +192,6 @@ impl Replica {
         }
     }
 
-    /// Records that the holder of these leases has closed its connection to this member. Also tells member `other`,
-    /// which has the holder's second connection. If that message is lost, the leases merely last longer.
-    pub(super) fn take_half_closed(
-        &mut self,
-        now: Instant,
-        other: NodeId,
-        leases: &[(LeaseId, u64)],
-        out: &mut Outbox<Self>,
-    ) {
-        self.note_connection_closed(now, leases, true);
-        if other != self.id() {
-            for part in leases.chunks(ASKS_MAX) {
-                out.send(other, ReplicaMessage::HalfClosed(part.to_vec()));
-            }
-        }
-    }
-
-    /// Records that the holder of each lease has closed one of its two connections. Once both are closed, the
-    /// holder counts as disconnected.
-    pub(super) fn note_connection_closed(&mut self, now: Instant, leases: &[(LeaseId, u64)], here: bool) {
-        self.update_leadership(now);
-        for lease in leases.iter().copied() {
-            if self.leases.close_half(lease, here) || mutant!(self, OneConnectionEndsALease) {
-                self.leases.detach(now, lease, true);
-            }
-        }
-    }
-
     /// Tells the leader which lease holders have disconnected from this member.
     pub(super) fn report_detached(&mut self, out: &mut Outbox<Self>) {
         if !self.leases.unreported {

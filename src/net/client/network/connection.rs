@@ -71,7 +71,7 @@ impl NetworkTask {
         let hello = &agreement.hello;
         let out = Arc::new(ConnectionWriter::new(agreement.version));
         let shared = Arc::clone(&self.shared);
-        let writing = out.run(sending, agreement.parts(), &shared.counters);
+        let writing = out.run(sending, &shared.counters);
         tokio::pin!(writing);
         let mut frames = FrameReader::new(receiving, rpc::REPLY_PAYLOAD_MAX, agreement.version);
         self.cluster.connect(here, agreement.identity, shared.seen());
@@ -297,7 +297,7 @@ impl NetworkTask {
 /// Writes frames to a connection, in the version that both ends agreed on.
 pub(super) struct ConnectionWriter {
     out: OutgoingBytes,
-    pub(super) version: u16,
+    version: u16,
 }
 
 impl ConnectionWriter {
@@ -306,8 +306,8 @@ impl ConnectionWriter {
     }
 
     /// Sends the queued frames until the connection ends.
-    pub(super) async fn run(&self, sending: &mut Sending, parts: Option<u16>, counters: &Counters) {
-        let _ = self.out.run(sending, parts, counters).await;
+    pub(super) async fn run(&self, sending: &mut Sending, counters: &Counters) {
+        let _ = self.out.run(sending, self.version, counters).await;
     }
 
     pub(super) fn write(&self, priority: Priority, asks: &[RequestEnvelope]) {

@@ -134,7 +134,7 @@ async fn keep_open(line: &mut OpenConnection, shared: &Arc<SharedConnection>) {
     let mut discarded = [0; 1024];
     let reading = async { while line.receiving.read(&mut discarded).await.is_ok_and(|count| count > 0) {} };
     tokio::select! {
-        () = out.run(&mut line.sending, line.agreement.parts(), &shared.counters) => {}
+        () = out.run(&mut line.sending, &shared.counters) => {}
         () = pinging => {}
         () = reading => {}
     }

@@ -62,7 +62,7 @@ pub(super) async fn can_serve(line: &mut OpenConnection) -> bool {
         }
     };
     tokio::select! {
-        () = out.run(&mut line.sending, line.agreement.parts(), &counters) => false,
+        () = out.run(&mut line.sending, &counters) => false,
         answer = reading => answer.is_some_and(|it| it.id == PROBE_REQUEST_ID && it.reply.is_ok()),
     }
 }

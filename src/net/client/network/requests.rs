@@ -36,10 +36,6 @@ const FRAME_BYTES: usize = 1 << 20;
 const LARGE: usize = 64 << 10;
 /// The id for requests whose replies no caller waits for.
 pub(super) const UNAWAITED: u64 = u64::MAX - 1;
-/// The first frame version in which a watch gets more than one reply.
-const WATCHES: u16 = 2;
-/// The first frame version in which a client can request reports on a member's health and log.
-const REPORTS: u16 = 4;
 
 impl WaitingRequest {
     pub(super) fn stop(self) {
@@ -164,15 +160,6 @@ impl NetworkTask {
         let mut command_bytes = 0;
         for id in ids {
             let Some(pending) = self.waiting.get_mut(&id) else { continue };
-            // A member closes the connection if it does not recognize a request, so fail such requests
-            // locally. A `Watcher` that gets this error falls back to one request per batch of events.
-            let is_report = matches!(pending.ask, MemberRequest::Report(_));
-            if (pending.is_watch() && out.version < WATCHES) || (is_report && out.version < REPORTS) {
-                if let Some(pending) = self.remove(id) {
-                    pending.finish(0, Err(ReplicaError::Malformed));
-                }
-                continue;
-            }
             pending.sent += 1;
             let (priority, queue, bytes) = if is_command(&pending.ask) {
                 (Priority::Bulk, &mut commands, &mut command_bytes)

@@ -33,7 +33,7 @@ const SILENT_TIMEOUTS: u32 = 3;
 impl Driver {
     pub(super) fn take_ask(&mut self, asker: RequestSource, deadline: Instant, mut ask: MemberRequest) {
         // A lease's `home` names a member, and the lease ends when that member's process exits. A remote client's
-        // lease must outlive the member, but clients of earlier releases set `home` anyway, so clear it.
+        // lease must outlive the member, so it may name none.
         if let (MemberRequest::Command { command, .. }, Some(_)) = (&mut ask, asker.connection()) {
             StoreCommand::clear_home(command);
         }
@@ -103,12 +103,12 @@ impl Driver {
         id
     }
 
-    /// Forwards a leadership transfer request to the leader, if that is another member and supports forwarding.
+    /// Forwards a leadership transfer request to the leader, if that is another member.
     /// Returns the reply for the client. The client then checks for itself which member is the leader.
     fn forward_transfer(&mut self, to: NodeId) -> Option<ReplicaError> {
         let raft = self.replica().raft();
         let leader = raft.leader().filter(|leader| ![to, raft.id()].contains(leader))?;
-        if !self.network.takes_transfers(leader) {
+        if !self.network.is_connected(leader) {
             return None;
         }
         if raft.membership().weight(to).is_none_or(|weight| weight == 0) {
@@ -145,13 +145,6 @@ impl Driver {
 
     /// Returns the answer to a request if it can be answered without the replica.
     fn answer_at_once(&self, asker: &RequestSource, ask: &MemberRequest) -> Option<MemberAnswer> {
-        let hold = |lease, attachment, other| {
-            // A caller inside this process ends together with the member, so its leases need not be recorded.
-            if let RequestSource::Client(connection, _) = asker {
-                connection.hold(lease, attachment, other, self.replica());
-            }
-            MemberAnswer::Done
-        };
         Some(match *ask {
             MemberRequest::Status => MemberAnswer::Status(self.status()),
             MemberRequest::Members if matches!(asker, RequestSource::Client(_, MEMBERS_REQUEST_ID)) => {
@@ -159,8 +152,13 @@ impl Driver {
             }
             MemberRequest::Members => self.members(),
             MemberRequest::Report(first) => MemberAnswer::Report(self.report(self.caller_of(asker), first)),
-            MemberRequest::Hold { lease, attachment } => hold(lease, attachment, None),
-            MemberRequest::HoldHalf { lease, attachment, other } => hold(lease, attachment, Some(other)),
+            MemberRequest::Hold { lease, attachment } => {
+                // A caller inside this process ends together with the member, so its leases need not be recorded.
+                if let RequestSource::Client(connection, _) = asker {
+                    connection.hold(lease, attachment, self.replica());
+                }
+                MemberAnswer::Done
+            }
             MemberRequest::Unwatch(_) => MemberAnswer::Done,
             _ => return None,
         })
@@ -173,7 +171,7 @@ impl Driver {
     }
 
     /// Returns the members and their leader, as far as this member knows.
-    pub(super) fn members(&self) -> MemberAnswer {
+    fn members(&self) -> MemberAnswer {
         let raft = self.replica().raft();
         // A client leaves a member that names no leader.
         let leader = raft.leader_in_contact(self.work.now);
@@ -281,7 +279,7 @@ impl Driver {
             held.requests.retain(|(asker, ..)| !theirs(asker));
         }
         self.work.abandoned.extend(self.work.requests.of(theirs));
-        if !has_exited || locked(&connection.holds).is_empty() {
+        if !has_exited || locked(&connection.holds).count() == 0 {
             return;
         }
         // Once the leases are reported as detached, the leader ends them after the default grace period. If this
@@ -297,15 +295,8 @@ impl Driver {
             return;
         }
         let holds = std::mem::take(&mut *locked(&connection.holds));
-        for (other, leases) in holds {
-            if let Some(other) = other {
-                let leases = leases.iter().collect();
-                self.request(RequestSource::Nobody, ReplicaRequest::HalfClosed { other, leases });
-            } else {
-                for (lease, attachment) in leases.iter() {
-                    self.request(RequestSource::Nobody, ReplicaRequest::Detached { lease, attachment });
-                }
-            }
+        for (lease, attachment) in holds.iter() {
+            self.request(RequestSource::Nobody, ReplicaRequest::Detached { lease, attachment });
         }
     }
 }

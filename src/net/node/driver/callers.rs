@@ -55,7 +55,6 @@ const fn needed_right(ask: &MemberRequest) -> Option<(Right, Option<LeaseId>)> {
     match *ask {
         MemberRequest::Lease { lease, .. }
         | MemberRequest::Hold { lease, .. }
-        | MemberRequest::HoldHalf { lease, .. }
         | MemberRequest::Detached { lease, .. } => Some((Right::Lease, Some(lease))),
         MemberRequest::Change(_) | MemberRequest::Transfer(_) => Some((Right::Administer, None)),
         _ => None,

@@ -1,5 +1,5 @@
-//! Closes a member gracefully: transfers its leadership, lets its clients move to the leader, makes its
-//! write-ahead log durable, and then ends its connections.
+//! Closes a member gracefully: transfers its leadership, makes its write-ahead log durable, and then
+//! ends its connections.
 
 use std::time::Duration;
 
@@ -7,23 +7,18 @@ use coterie_core::base::id::RequestId;
 use coterie_core::base::time::Instant;
 use coterie_core::raft::{RaftRequest, RaftRole};
 use coterie_core::replica::ReplicaRequest;
-use coterie_core::replica::asks::{MEMBERS_REQUEST_ID, ReplicaError};
+use coterie_core::replica::asks::ReplicaError;
 
 use super::Driver;
 use crate::node::MemberFailure;
 use crate::node::inbox::RequestSource;
 use crate::node::log::LogLevel;
-use crate::rpc::Priority;
 
 /// The stages of closing a member.
 #[derive(Debug)]
 pub(super) enum ClosingStage {
-    /// The leadership is being transferred to another member.
-    HandingOver { request: RequestId, until: Instant },
-    /// Clients of earlier releases are moving to the leader, because they lose their leases with their connections.
-    /// They are told to move in rounds: `round` is the number of the next one, and `again` is when it is due. `left`
-    /// is the number of clients that still hold leases over a connection to this member.
-    MovingClients { until: Instant, again: Instant, left: usize, round: usize },
+    /// The leadership is being transferred to another member, if there is a `request` for that.
+    HandingOver { request: Option<RequestId>, until: Instant },
     /// The write-ahead log is being made durable.
     Flushing { until: Instant },
     /// The member has closed.
@@ -31,32 +26,20 @@ pub(super) enum ClosingStage {
 }
 
 const HAND_OVER_MAX: Duration = Duration::from_millis(800);
-/// How long the member waits for the next client to move to the leader. The timeout restarts after each move,
-/// because moving all the clients can take longer than this on a busy machine.
-const MOVE_MAX: Duration = Duration::from_secs(2);
-const MOVE_EVERY: Duration = Duration::from_millis(20);
-/// The number of clients that are told to move in one round, counted separately for those with and without leases.
-/// A thousand clients would stall the new leader if they all reconnected their leases and watches at once.
-const MOVED_AT_ONCE: usize = 16;
 const FLUSH_MAX: Duration = Duration::from_millis(800);
 /// How long the member keeps sending queued data after it has closed.
 const LINGER: Duration = Duration::from_millis(100);
 
 impl ClosingStage {
-    fn moving_clients(now: Instant) -> Self {
-        Self::MovingClients { until: now + MOVE_MAX, again: now, left: usize::MAX, round: 0 }
-    }
-
     /// Whether the member still takes requests.
     pub(super) const fn serves(&self) -> bool {
-        matches!(self, Self::HandingOver { .. } | Self::MovingClients { .. })
+        matches!(self, Self::HandingOver { .. })
     }
 
     /// Returns the time at which this stage must next be checked.
     pub(super) const fn next(&self) -> Instant {
         match self {
             Self::HandingOver { until, .. } | Self::Flushing { until } => *until,
-            Self::MovingClients { again, .. } => *again,
             Self::Over => Instant::ZERO,
         }
     }
@@ -80,9 +63,9 @@ impl Driver {
                 let transfer = ReplicaRequest::Raft(RaftRequest::Transfer { to });
                 let request = self.request(RequestSource::Nobody, transfer);
                 self.run_effects();
-                ClosingStage::HandingOver { request, until: now + HAND_OVER_MAX }
+                ClosingStage::HandingOver { request: Some(request), until: now + HAND_OVER_MAX }
             }
-            None => ClosingStage::moving_clients(now),
+            None => ClosingStage::HandingOver { request: None, until: now },
         });
     }
 
@@ -99,7 +82,7 @@ impl Driver {
     /// Ends the `HandingOver` stage if `id`, the request just answered, is the leadership transfer.
     pub(super) fn closing_hears(&mut self, id: RequestId) {
         if let Some(ClosingStage::HandingOver { request, until }) = &mut self.work.closing
-            && *request == id
+            && *request == Some(id)
         {
             // Whether the transfer has succeeded or not, there is nothing more to wait for.
             *until = Instant::ZERO;
@@ -110,19 +93,6 @@ impl Driver {
         let now = self.work.now;
         match self.work.closing {
             Some(ClosingStage::HandingOver { until, .. }) if until <= now => {
-                self.work.closing = Some(ClosingStage::moving_clients(now));
-                self.go_on_closing();
-            }
-            Some(ClosingStage::MovingClients { until, again, left: before, round }) if again <= now => {
-                let left = self.move_clients(round);
-                // Restart the timeout whenever a client has moved.
-                let until = if left < before { now + MOVE_MAX } else { until };
-                if now < until && left > 0 {
-                    let again = now + MOVE_EVERY;
-                    self.work.closing =
-                        Some(ClosingStage::MovingClients { until, again, left, round: round + 1 });
-                    return;
-                }
                 // The outcome of the pending requests is unknown, because the other members may still commit them.
                 for asker in self.work.requests.drain() {
                     self.reply(asker, Err(ReplicaError::Unknown));
@@ -156,32 +126,5 @@ impl Driver {
             }
         };
         let _ = tokio::time::timeout(LINGER, sent).await;
-    }
-
-    /// Tells the next group of clients which member is the leader, so that they move to it. Returns the
-    /// number of clients left to move: those that would lose a lease with their connection to this member.
-    fn move_clients(&self, round: usize) -> usize {
-        let clients = self.network.clients.borrow();
-        let replica = self.replica();
-        let (holders, others): (Vec<_>, Vec<_>) = clients
-            .values()
-            .partition(|client| !client.terms.resets_while_running && client.holds_any(replica));
-        let left = holders.len();
-        // If this member is connected to no peer, it has no other member to send its clients to.
-        if left == 0 || self.network.connected().is_empty() {
-            return 0;
-        }
-        // While the election is running, there is no new leader to announce. A later round will tell the clients.
-        if replica.raft().leader().is_some_and(|leader| leader != replica.id()) {
-            for group in [holders, others] {
-                // Round-robin, so that clients that do not move cannot block the others.
-                let first = (round * MOVED_AT_ONCE).checked_rem(group.len()).unwrap_or_default();
-                for client in group[first..].iter().chain(&group[..first]).take(MOVED_AT_ONCE) {
-                    client.tell(Priority::Urgent, MEMBERS_REQUEST_ID, Ok(self.members()));
-                    client.send_replies();
-                }
-            }
-        }
-        left
     }
 }

@@ -240,8 +240,7 @@ impl Driver {
     /// Runs a job. Returns the size of its answer.
     fn run_read(&mut self, lane: LaneKey, token: RequestToken, job: ReadJob) -> usize {
         let Some(source) = self.source_of(token) else { return 0 };
-        let takes_pieces =
-            matches!(source, RequestSource::Watcher(connection, ..) if connection.reads_large_replies);
+        let takes_pieces = matches!(source, RequestSource::Watcher(..));
         let answer = match job {
             ReadJob::Query(query) => return self.run_query(token, query),
             ReadJob::Pieces(unsent) => return self.send_piece(lane, token, unsent),

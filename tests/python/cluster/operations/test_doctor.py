@@ -194,7 +194,7 @@ def test_the_doctor_has_nothing_to_say_about_a_healthy_cluster(shared: Members) 
     await_health(shared)
     leader = shared.leader()
     diagnosis = ask(shared, text=True)
-    assert (diagnosis["findings"], diagnosis["leader"], diagnosis["unchecked_disks"]) == ([], leader, [])
+    assert (diagnosis["findings"], diagnosis["leader"]) == ([], leader)
     assert diagnosis["text"] == f"healthy: the leader is {leader}, and all members answer: a, b, c\n"
     # One address is enough.
     assert ask(shared, url=f"coterie://{shared.addresses['b']}")["members"] == ["a", "b", "c"]

@@ -112,7 +112,7 @@ class Overview:
             role = "leader" if member == leader else "observer" if member.vote is None else "voter"
             row: Row = {"name": member.name, "address": member.address, "role": role}
             if answer := answers.get(member.id):
-                report = answer.report or {}
+                report = answer.report
                 lag = committed - answer.applied
                 row |= {"term": answer.term, "lag": lag, "follows": answer.leader is not None}
                 row |= {it: report.get(it) for it in ("connections", "resident_bytes", "disk_free")}

@@ -300,7 +300,7 @@ async def _unmark(context: Context, call: Call, marker: bytes) -> None:
 
 
 async def measure(context: Context, budget: Budget) -> None:
-    """Update a budget with the store's free space, which other backends and older members do not report."""
+    """Update a budget with the store's free space, which other backends do not report."""
     budget.measured = time.monotonic()
     with contextlib.suppress(RequestError):
         budget.quota = json.loads(await context.core.report(NO_RECORDS, context.timeout))["quota"]

@@ -301,7 +301,7 @@ def _unmark(context: Context, call: Call, marker: bytes) -> None:
 
 
 def measure(context: Context, budget: Budget) -> None:
-    """Update a budget with the store's free space, which other backends and older members do not report."""
+    """Update a budget with the store's free space, which other backends do not report."""
     budget.measured = time.monotonic()
     with contextlib.suppress(RequestError):
         budget.quota = json.loads(context.core.report(NO_RECORDS, context.timeout))["quota"]
