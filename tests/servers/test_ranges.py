@@ -111,6 +111,14 @@ def test_a_range_around_the_recipes_is_of_one_revision(client):
         writer.join()
 
 
+def test_a_watch_reports_recipes_only_if_its_prefix_names_them(client):
+    with client.watch() as own, client.watch("coterie/") as recipes:
+        client.kv[RECIPE] = "2"
+        assert own.next_batch(0.05) == []
+        client.kv["a"] = "2"
+        assert (next(own).key, next(recipes).key) == (b"a", RECIPE)
+
+
 def test_a_mirror_has_what_a_range_has(client):
     with client.mirror(b"") as mirror:
         client.kv[RECIPE] = "2"

@@ -20,7 +20,7 @@ from coterie._cluster.client.contexts_sync import BaseClient
 from coterie._cluster.client.cores import Core
 from coterie._cluster.client.elections_sync import Election
 from coterie._cluster.client.holders import QUEUES_PREFIX, lock_infos
-from coterie._cluster.client.keys import encoded, prefix_of, watched_keys
+from coterie._cluster.client.keys import around_recipes, encoded, prefix_of, watched_keys
 from coterie._cluster.client.leases_sync import KeyLease, open_lease
 from coterie._cluster.client.locks_sync import Lock, RLock, RWLock, Semaphore
 from coterie._cluster.client.members_sync import Members
@@ -151,7 +151,7 @@ def connect(
 
     On etcd:
 
-    - The key of a lock or an election is its name, a slash and the ID of its lease, and is visible among your own keys.
+    - The key of a lock or an election is its name, a slash and the ID of its lease, and ranges leave it out.
       So ``etcdctl lock job`` and ``client.lock("job")`` exclude each other, as do a lock and an election of one name.
     - A `ttl` is in whole seconds, and at least 2. Each expiring key has a lease, whose time restarts with each new
       leader. The key can be read until etcd notices the end of that lease.
@@ -413,7 +413,7 @@ class Client(BaseClient):
         Parameters
         ----------
         prefix
-            The prefix of the keys to watch. By default, all keys are watched.
+            The prefix of the keys to watch. Locks are left out, and so are recipes unless it begins with ``coterie/``.
         key
             A single key to watch, instead of a prefix.
         start_revision
@@ -429,11 +429,12 @@ class Client(BaseClient):
         UnavailableError
             If `start_revision` is None and no quorum reported the current revision in time.
         """
-        keys = watched_keys(prefix, key, exact=exact)
+        name, is_prefix = watched_keys(prefix, key, exact=exact)
         # Replace 0 with 1, the first revision. In a request, 0 means "from now on", which would skip the history.
         given = None if start_revision is None else max(whole_number("start_revision", start_revision), 1)
         start = first_revision(self._core, given, self._timeout)
-        return Watch(self._core.watch(*keys, start, previous))
+        skips_recipes = is_prefix and bool(around_recipes(name, None, True))
+        return Watch(self._core.watch(name, is_prefix, start, previous), skips_recipes=skips_recipes)
 
     def mirror(self, prefix: Key) -> Mirror:
         """Return a read-only local copy of all keys that start with `prefix`. The copy stays up to date."""
