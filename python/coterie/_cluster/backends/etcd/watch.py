@@ -163,6 +163,8 @@ class EtcdWatch(BackendWatch):
         # start at revision `next_revision - _earlier`.
         self._reached = 0
         self._earlier = 1
+        # The first revision that the stream must still deliver. Unlike `next_revision`, it relies on no progress report.
+        self._undelivered = 0
         self._is_probe = False
         self._stream: Stream | None = None
         self._responses: deque[Json] = deque()
@@ -201,6 +203,7 @@ class EtcdWatch(BackendWatch):
             # The unread events of the old connection are sent again, from `next_revision` on.
             self._responses.clear()
             self._reached = 0
+            self._undelivered = self.next_revision or 0
             limit = max(_CONNECT_TIMEOUT_MIN, min(self._server.timeout, until - now()))
             self._stream = self._server.logged_in(limit, functools.partial(Stream, self._server, limit))
             # Start one revision early, because a watch that starts at a future revision gets no progress reports.
@@ -239,11 +242,13 @@ class EtcdWatch(BackendWatch):
             present = self._server.request("kv/range", {"key": "AA=="}, self._server.timeout)
             self._server.check_age(int(present["header"]["revision"]), self.next_revision - 1)
         received = map(_event, response.get("events", []))
-        events = [event for event in received if _revision(event) >= self.next_revision]
+        events = [event for event in received if _revision(event) >= self._undelivered]
         # Sort the events of a revision by key, as Coterie's members do.
         events.sort(key=lambda event: (_revision(event), event[1]))
         if events:
-            self.next_revision = max(self.next_revision, _revision(events[-1]) + 1)
+            # An event after a progress report shows that the report was premature.
+            self.next_revision = self._undelivered = _revision(events[-1]) + 1
+            self._reached = 0
         elif response.get("watch_id") == "-1" and self._stream is not None:
             # A progress report confirms that the watch has missed no event up to this revision, even if etcd
             # compacts the revision soon after. But etcd before 3.4.25 and 3.5.8 may send a report ahead of
