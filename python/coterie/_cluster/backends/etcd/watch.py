@@ -162,6 +162,7 @@ class EtcdWatch(BackendWatch):
         # The member has reported that it has sent all events up to revision `_reached`. The next stream will
         # start at revision `next_revision - _earlier`.
         self._reached = 0
+        self._reached_at = 0.0
         self._earlier = 1
         # The first revision that the stream must still deliver. Unlike `next_revision`, it relies on no progress report.
         self._undelivered = 0
@@ -249,14 +250,13 @@ class EtcdWatch(BackendWatch):
             # An event after a progress report shows that the report was premature.
             self.next_revision = self._undelivered = _revision(events[-1]) + 1
             self._reached = 0
-        elif response.get("watch_id") == "-1" and self._stream is not None:
+        elif response.get("watch_id") == "-1" and now() - self._reached_at >= _QUIET / 2:
             # A progress report confirms that the watch has missed no event up to this revision, even if etcd
             # compacts the revision soon after. But etcd before 3.4.25 and 3.5.8 may send a report ahead of
-            # the last events, so trust a report only after the next one has arrived.
-            if revision > self._reached:
-                self._stream.send({"progress_request": {}})
+            # the last events, which it sends every 100 ms. So trust a report only when a much later one has arrived.
             self.next_revision = max(self.next_revision, self._reached + 1)
             self._reached = revision
+            self._reached_at = now()
         return [
             (is_put, entry, before if self._previous else None)
             for is_put, entry, before in events
