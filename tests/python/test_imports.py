@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import graphlib
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -85,6 +86,13 @@ def test_no_import_runs_upwards(imports, package: str, table: str) -> None:
 @pytest.mark.ci
 def test_no_module_imports_the_package_itself(imports) -> None:
     assert not [module for module, others in imports.items() if "coterie" in others]
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_no_imports_form_a_circle_even_with_those_in_functions() -> None:
+    graph = {name: set(imported(tree, in_functions=True)) for name, tree in parse_modules()}
+    graphlib.TopologicalSorter(graph).prepare()  # its error names the modules of a circle
 
 
 def test_the_guard_sees_imports_in_functions_only_on_request() -> None:

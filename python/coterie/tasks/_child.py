@@ -10,7 +10,7 @@ from collections.abc import Coroutine, Sequence
 from typing import Any
 
 from coterie._base.system import signals, trees
-from coterie._cluster.member.hosting import never_host
+from coterie._cluster.connect.hosting import never_host
 from coterie.tasks import _framework as framework
 from coterie.tasks._protocol import End, StageChange, WorkerConnection
 from coterie.tasks._running import Outcome, Scope, Stage, outcome_of, run

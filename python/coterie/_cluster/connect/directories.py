@@ -9,6 +9,7 @@ has started. So it gets all of these ports, and keeps its locks if the member ha
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 from pathlib import Path
@@ -146,3 +147,12 @@ def directory_served_at(addresses: list[str], secret: object) -> Path | None:
 def loopback(port: int) -> str:
     """Return the address of a port on this machine."""
     return f"127.0.0.1:{port}"
+
+
+def is_locked(data_dir: Path) -> bool:
+    """Return whether a member runs in a directory."""
+    with contextlib.suppress(OSError), (data_dir / "LOCK").open("rb") as lock:
+        if not files.try_lock(lock.fileno(), shared=True):
+            return True
+        files.unlock(lock.fileno())
+    return False

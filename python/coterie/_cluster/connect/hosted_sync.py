@@ -14,14 +14,13 @@ from coterie._cluster.connect.directories import LocalDirectory
 from coterie._cluster.connect.urls import open_core
 
 if TYPE_CHECKING:
-    from coterie._cluster.member.local_hosts import LocalHost
+    from coterie._cluster.connect.local_hosts import LocalHost
     from coterie._coterie import ClientCore
 
 
 def open_hosted(directory: LocalDirectory, origin: Origin) -> Core:
     """Return the core of a client, and start the directory's member unless a process runs it."""
-    # This module needs `Member`, which is built on the client.
-    from coterie._cluster.member import local_hosts
+    from coterie._cluster.connect import local_hosts
 
     timeout = seconds("timeout", origin.options["timeout"])
 

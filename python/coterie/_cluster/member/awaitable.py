@@ -19,7 +19,7 @@ from coterie._cluster.client.members_sync import Members as BlockingMembers
 from coterie._cluster.client.tasks import ClientCore
 from coterie._cluster.connect.interface_async import Client, Members
 from coterie._cluster.member import member as blocking
-from coterie._cluster.member.embedded import Host, open_embedded
+from coterie._cluster.member.embedded import EmbeddedHost, open_embedded
 from coterie.exceptions import StoppedError, UnavailableError
 
 
@@ -182,7 +182,7 @@ def embed(name: str, *, data_dir: str | os.PathLike[str], **options: Any) -> Cli
 class EmbeddedClient(Client):
     """The client that `coterie.aio.embed` returns."""
 
-    _host: Host
+    _host: EmbeddedHost
 
     async def _reopen(self) -> None:
         try:

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from coterie._base.system import files
 from coterie._cluster.client.values import MemberInfo
+from coterie._cluster.connect.directories import is_locked
 from coterie._cluster.member.dialer import Dialer
 from coterie._cluster.member.probes import Prober
 from coterie.exceptions import ConfigError
@@ -103,12 +104,3 @@ def _refuse_copy(data_dir: Path, identity: Identity, listen: str, prober: Prober
             f"{data_dir} is a copy of the directory of {identity.name!r}, which runs at {address}: "
             "to add a member, start it with a new name and an empty directory"
         )
-
-
-def is_locked(data_dir: Path) -> bool:
-    """Return whether a member runs in a directory."""
-    with contextlib.suppress(OSError), (data_dir / "LOCK").open("rb") as lock:
-        if not files.try_lock(lock.fileno(), shared=True):
-            return True
-        files.unlock(lock.fileno())
-    return False

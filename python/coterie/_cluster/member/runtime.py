@@ -78,10 +78,6 @@ class MemberRuntime:
         if self.joining is not None:
             self.joining.close()
 
-    def keep_at_exit(self) -> None:
-        """Leave it to the caller to close the member before the interpreter shuts down."""
-        _open.discard(self)
-
     def close(self) -> None:
         """Shut the member down cleanly."""
         _open.discard(self)

@@ -30,7 +30,7 @@ from support.waiting import TIMEOUT, eventually, suspend
 # A process that runs each line of its input, and answers each with a line.
 SHELL = f"""
 import sys, coterie
-from coterie._cluster.member.hosting import never_host
+from coterie._cluster.connect.hosting import never_host
 connect = lambda: coterie.connect(sys.argv[1], timeout={TIMEOUT})
 for line in sys.stdin:
     exec(line)

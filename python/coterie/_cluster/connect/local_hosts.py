@@ -19,11 +19,9 @@ from coterie._base.system import at_fork, ownership
 from coterie._cluster.client.connections import opening
 from coterie._cluster.client.threads import try_spawn
 from coterie._cluster.connect import history_bounds
-from coterie._cluster.connect.directories import LocalDirectory, loopback
-from coterie._cluster.member.directories import is_locked
-from coterie._cluster.member.embedded import Host
-from coterie._cluster.member.hosting import may_host
-from coterie._cluster.member.member import Member, runtime_of
+from coterie._cluster.connect.directories import LocalDirectory, is_locked, loopback
+from coterie._cluster.connect.hosting import may_host
+from coterie._cluster.connect.hosts import Host
 from coterie.exceptions import ConfigError, CoterieError, UnavailableError
 
 _log = logging.getLogger("coterie.node")
@@ -60,13 +58,11 @@ def add_client(
         return host.add_client(timeout, connect)
 
 
-class LocalHost(Host):
+class LocalHost(Host[_coterie.MemberCore]):
     """The host that all clients of one directory share in this process. It stops when the last one is closed."""
 
     def __init__(self, directory: LocalDirectory) -> None:
-        super().__init__(
-            _NAME, directory.path, {"secret": directory.secret_file, "segment_bytes": _SEGMENT_BYTES}
-        )
+        super().__init__(_NAME, directory.path)
         self._local = directory
         # The ports that this process's clients know. If the directory has others, these clients are cut off.
         self._ports: set[int] = set()
@@ -185,7 +181,7 @@ class LocalHost(Host):
         if self._is_cut_off():
             # A clean shutdown would write to the directory, which may belong to a new store by now.
             if self._member is not None:
-                runtime_of(self._member).core.kill()
+                self._member.kill()
             # Each client waits for a member that is gone, so they are closed at the same time.
             for core in self._cores():
                 try_spawn(core.compiled.close)
@@ -196,7 +192,7 @@ class LocalHost(Host):
         if may_host() and not self._local.cluster_addresses():
             super()._take_over()
 
-    def _new_member(self) -> Member:
+    def _new_member(self) -> _coterie.MemberCore:
         # A copy of a directory gets a new secret along with its new ports, so the original's member is a stranger to it.
         ports = self._own_ports()
         if not ports or not self._local.secret_file.exists():
@@ -204,11 +200,20 @@ class LocalHost(Host):
         # The directory is often inside a project. Its secret and its data must not be committed.
         if not (ignored := self._local.path / ".gitignore").exists():
             write_durably(ignored, b"*\n")
-        listen = loopback(_choose_port(self._local, ports))
-        bound = history_bounds.settle(self._directory)
-        member = Member(_NAME, listen=listen, data_dir=self._directory, history_bytes=bound, **self._options)
-        runtime_of(member).keep_at_exit()
-        return member
+        # The keys match the field names of `Config` in src/net/node/config.rs.
+        config: dict[str, object] = {
+            "name": _NAME,
+            "data_dir": self._directory,
+            "listen": loopback(_choose_port(self._local, ports)),
+            "secret": self._local.secret_file,
+            "segment_bytes": _SEGMENT_BYTES,
+            "history_bytes": history_bounds.settle(self._directory),
+        }
+        return _coterie.MemberCore(config)
+
+    def _raise_if_failed(self, member: _coterie.MemberCore) -> None:
+        if (failure := member.failure()) is not None:
+            raise failure
 
 
 def _prepare(directory: LocalDirectory) -> None:
