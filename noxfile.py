@@ -561,15 +561,16 @@ def test_next_format(shell: Shell) -> None:
     upgrade_members(shell, program, f"{DEV_BUILD},raised-version {RUST_TESTS}")
 
 
-@check(TESTS, "nightly")
+@check(WITH_SERVERS, "nightly")
 def test_mixed(shell: Shell) -> None:
     """Members, clients and workers of the last release beside ours. MIXED_SEEDS=100 runs longer."""
+    set_up_servers(shell)
     for python in settings("PYTHON_BEFORE") or [install_release(shell, list(RELEASES)[-1])]:
         variables = {
             "COTERIE_PYTHON_BEFORE": str(ROOT / python),
             "COTERIE_MODEL_SEEDS": setting("MIXED_SEEDS", 10),
         }
-        pytest(shell, "tests/releases/mixed", env=variables)
+        pytest(shell, "tests/releases/mixed tests/servers/test_earlier_clients.py", env=variables)
 
 
 def export_release(shell: Shell, release: str) -> Path:

@@ -121,7 +121,7 @@ def run_status(args: argparse.Namespace) -> int:
             )
         raise trouble or UnavailableError("no leader answers")
     print(f"term {status.term}, revision {status.revision}: {keys}{status.bytes:,} bytes")
-    quota = latest.report.get("quota") if latest and latest.report else None
+    quota = latest.report.get("quota") if latest else None
     if is_full(status.bytes, quota, alarm=status.alarm):
         print("the store is full, and refuses writes that add data: `coterie doctor` says what to do")
     return _check(args, silent)

@@ -6,9 +6,9 @@ import os
 import re
 import sys
 from pathlib import Path
-from urllib.parse import quote, unquote, urlsplit
+from urllib.parse import quote, urlsplit
 
-from coterie._base.system import files
+from coterie._base.system import files, paths
 
 
 def sync_data(descriptor: int) -> None:
@@ -30,7 +30,7 @@ if sys.platform == "win32":
     def directory_of(url: str) -> Path | None:
         """Return the local directory that a ``file:`` URL names, or None."""
         match = _URL.fullmatch(url)
-        return None if match is None else Path(win32.extended(Path(unquote(match[1]))))
+        return None if match is None else Path(win32.extended(Path(paths.of_url(match[1]))))
 
     def quote_name(name: bytes) -> str:
         """Return a file name, without an extension, that no other `name` has."""
@@ -63,7 +63,7 @@ else:
         """Return the local directory that a ``file:`` URL names, or None."""
         parts = urlsplit(url)
         is_local = parts.netloc in ("", "localhost") and parts.path.startswith("/")
-        return Path(unquote(parts.path)) if is_local else None
+        return Path(paths.of_url(parts.path)) if is_local else None
 
     def quote_name(name: bytes) -> str:
         """Return a file name, without an extension, for `name`."""

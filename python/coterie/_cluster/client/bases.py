@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 import threading
 import weakref
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Generic, SupportsIndex, TypeVar
+from typing import Generic, SupportsIndex, TypeVar
 
+from coterie._base.address import safe_repr
 from coterie._cluster.client.arguments import applying, checked_name, request_timeout
 from coterie._cluster.client.connections import Closable, Connection, Origin, origin_of
 from coterie._cluster.client.cores import Capabilities, HoldState, WatchState
@@ -141,8 +141,8 @@ class ClientState(Requester[_Closable], Generic[_Closable, _L]):
         self._reentrances_lock = threading.Lock()
         self._reentered: set[Reentrance[_L]] = set()
         # Clients with the same address share a store, except for ``memory:``. A member's address is only its name.
-        self._store = url if isinstance(core, Connection) and url != "memory:" else object()
-        self._held_locks = HeldLocks(self._store)
+        store = url if isinstance(core, Connection) and url != "memory:" else object()
+        self._held_locks = HeldLocks(store)
         self._loop_hook: object = None
 
     def _leave_parent(self) -> None:
@@ -159,14 +159,7 @@ class ClientState(Requester[_Closable], Generic[_Closable, _L]):
         return super().__reduce_ex__(protocol)  # pickling the core raises the error
 
     def __repr__(self) -> str:
-        url = re.sub(r"([?&]\w*password=)[^&]*", r"\1***", self._url)
-        url = re.sub(r"://(?!/).*@", "://***@", url)  # up to the last @, because a password may contain one
-        return f"{type(self).__name__}({url!r}{', closed' if self._core.is_closed() else ''})"
-
-
-def store_of(client: ClientState[Any, Any]) -> object:
-    """Return a value that is equal for clients that are known to have the same store."""
-    return client._store  # noqa: SLF001 - the package's accessor for this private attribute
+        return f"{type(self).__name__}({safe_repr(self._url)}{', closed' if self._core.is_closed() else ''})"
 
 
 class BaseElection(Acquirer[_Core, _H]):

@@ -333,9 +333,8 @@ class Client(BaseClient):
 
         Notes
         -----
-        A lock stays held until you release it or close its client, even if the lock object is garbage collected. If
-        the client and all its locks and elections are garbage collected, they are released with a `ResourceWarning`,
-        or on other backends they expire. "Locks" in :doc:`/coordination` explains how a lock can be lost.
+        A lock stays held until you release it, close its client or end the process, even if you keep no reference to
+        either. "Locks" in :doc:`/coordination` explains how a lock can be lost.
 
         Each holder and each waiter has a key in the store, and the revision that created it is the fencing token. Reads
         and deletions by prefix skip these keys, unless the prefix names them.
@@ -656,8 +655,8 @@ class Client(BaseClient):
         Parameters
         ----------
         name
-            The name under which the results are stored. Each function needs its own. Arguments and results must be
-            picklable.
+            The name under which the results are stored. Functions with one name keep their own results. Arguments and
+            results must be picklable.
         ttl
             Seconds for which a result is fresh, measured by the machines' clocks.
         stale

@@ -56,7 +56,7 @@ class Service(BaseService, Closing):
     times per ``ttl`` if that is more often. After an interruption that it has not noticed, an address can be missing
     until its server registers again.
 
-    With an asyncio client or a `Member`, a balancer that a forked child inherits warns and keeps its last addresses.
+    With an asyncio client or a `Member`, a balancer that a forked child inherits raises `StoppedError`.
 
     Examples
     --------
