@@ -18,6 +18,11 @@ def decode_text(
     remedy: str = "save it as UTF-8",
 ) -> str:
     """Return the text of the file `name`. By default it is UTF-8, or UTF-16 with a byte-order mark."""
+    # Other forms of Unicode may decode without an error, but have a NUL in each ASCII character.
+    if encoding is None and "\0" in content[:8].decode(encoding_of(content), "ignore"):
+        raise ConfigError(
+            f"{os.fspath(name)} is not UTF-8 text, and may be UTF-32 or UTF-16 without a mark: {remedy}"
+        )
     try:
         return content.decode(encoding or encoding_of(content)).removeprefix("\ufeff")
     except UnicodeError as error:

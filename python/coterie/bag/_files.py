@@ -31,6 +31,7 @@ _FOREIGN = {
     rb"PAR1\x15": "a Parquet file: use read_parquet",
     rb"\xff\xfe\0\0|\0\0\xfe\xff": "UTF-32: set encoding='utf-32'",
 }
+_UNMARKED_UTF_16 = re.compile(rb"([^\0]\0){4}|(\0[^\0]){4}")
 # How many bytes are read to detect the kind of a file.
 _HEAD = 512
 # How many bytes are read at a time when a file is searched.
@@ -130,6 +131,10 @@ def _is_cuttable(text: Text, file: IO[bytes]) -> bool:
 def _encoding(text: Text, start: bytes) -> str:
     """Return the encoding of a file that starts with these bytes."""
     if text.encoding is None:
+        # Such a file may be valid UTF-8, so no error would show that it is misread.
+        if text.errors == "strict" and b"\0" not in text.line_end and _UNMARKED_UTF_16.match(start):
+            encoding = "utf-16-le" if start[0] else "utf-16-be"
+            raise UnicodeError(f"{text.shown} seems to be UTF-16 without a byte-order mark: set {encoding=}")
         for magic, advice in _FOREIGN.items():
             if text.errors == "strict" and re.match(magic, start):
                 raise UnicodeError(f"{text.shown} is not UTF-8 text, but {advice}")

@@ -102,6 +102,20 @@ def test_a_binary_file_is_refused_with_the_cause() -> None:
     assert bag.read_text("tar://*::a.tar.gz", encoding="utf-32").compute(**SYNC) == ["one\n", "two\n"]
 
 
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be"])
+def test_utf_16_without_a_mark_is_refused_although_it_is_valid_utf_8(encoding: str) -> None:
+    put("a.csv", "name\nAnn\n".encode(encoding))
+    for read in (bag.read_text, bag.read_csv):
+        with pytest.raises(UnicodeError, match=f"encoding='{encoding}'"):
+            read("a.csv").compute(**SYNC)
+    assert bag.read_csv("a.csv", encoding=encoding).compute(**SYNC) == [{"name": "Ann"}]
+
+
+def test_short_lines_may_end_with_nul() -> None:
+    put("a.txt", b"a\0b\0c\0d\0")
+    assert bag.read_text("a.txt", linedelimiter="\0").compute(**SYNC) == ["a\0", "b\0", "c\0", "d\0"]
+
+
 def lines(path: str) -> list[str]:
     return list(bag.read_text(path).compute(**SYNC))
 

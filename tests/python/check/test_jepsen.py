@@ -68,7 +68,7 @@ def test_another_encoding_must_be_named(tmp_path: Path, encoding: str) -> None:
     for read, text in ((History.from_jepsen, log), (History.from_json, history.to_json())):
         path.write_text(text, encoding)
         assert read(path, encoding=encoding) == history
-        with pytest.raises(coterie.ConfigError):
+        with pytest.raises(coterie.ConfigError, match="encoding="):
             read(path)
 
 
