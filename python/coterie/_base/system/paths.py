@@ -6,11 +6,11 @@
 from __future__ import annotations
 
 import os
-import re
 import sys
 
 if sys.platform == "win32":
     import ctypes
+    import re
     import stat
     from ctypes.wintypes import DWORD, HANDLE, LPWSTR
 
@@ -32,6 +32,13 @@ if sys.platform == "win32":
     def with_slashes(path: str) -> str:
         """Return a path whose separators are all forward slashes."""
         return path.replace("\\", "/")
+
+    def of_url(path: str) -> str:
+        """Return the local path for what follows ``file://`` in a URL. That has no host, query or fragment."""
+        from urllib.request import url2pathname  # it loads slowly
+
+        escaped = re.sub(r"[?#]|(?<=\A/)/", lambda match: f"%{ord(match[0]):X}", with_slashes(path))
+        return with_slashes(url2pathname(escaped))
 
     def absolute(path: str) -> str:
         """Return a path that does not depend on the working directory. If it can, it ends with the given path."""
@@ -71,10 +78,15 @@ if sys.platform == "win32":
         return False
 
 else:
+    from urllib.parse import unquote
 
     def with_slashes(path: str) -> str:
         """Return a path whose separators are all forward slashes."""
         return path
+
+    def of_url(path: str) -> str:
+        """Return the local path for what follows ``file://`` in a URL. That has no host, query or fragment."""
+        return unquote(path, sys.getfilesystemencoding(), sys.getfilesystemencodeerrors())
 
     def absolute(path: str) -> str:
         """Return a path that does not depend on the working directory. If it can, it ends with the given path."""
@@ -97,11 +109,3 @@ else:
     def is_held_open(path: os.PathLike[str]) -> bool:  # noqa: ARG001 - as on Windows
         """Return False, because an open file can be replaced, and stays readable afterwards."""
         return False
-
-
-def of_url(path: str) -> str:
-    """Return the local path for what follows ``file://`` in a URL. That has no host, query or fragment."""
-    from urllib.request import url2pathname  # it loads slowly
-
-    escaped = re.sub(r"[?#]|(?<=\A/)/", lambda match: f"%{ord(match[0]):X}", with_slashes(path))
-    return with_slashes(url2pathname(escaped))
