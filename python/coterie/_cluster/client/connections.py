@@ -53,7 +53,7 @@ class Origin:
     url: str = field(repr=False)
     options: dict[str, Any] = field(repr=False)
     token: bytes = field(default_factory=lambda: os.urandom(16))
-    #: Whether `connect_following` has created the client. Release 0.6.0 ignores this in a pickle.
+    #: Whether `connect_following` has created the client.
     follows: bool = False
 
     def new_client(self, kind: type[_C], *, is_unpickled: bool = False) -> _C:

@@ -58,7 +58,9 @@ def frozen(value: Value) -> Value:
 def chosen_keys(key: Key | None, prefix: Key | None) -> tuple[Key, bool]:
     """Return ``(key, False)`` or ``(prefix, True)``."""
     if key is not None and prefix is not None:
-        raise ConfigError("pass key= or prefix=, not both, as in delete(prefix='users/')")
+        raise ConfigError(
+            "pass key= or prefix=, not both, as in delete('users/ann') or delete(prefix='users/')"
+        )
     if key is not None:
         return key, False
     if prefix is None:

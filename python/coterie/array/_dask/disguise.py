@@ -1,4 +1,4 @@
-"""Makes our arrays pass for Dask's, which programs for earlier releases rely on. Dask has no public way to do that.
+"""Makes our arrays pass for Dask's, which libraries test for. Dask has no public way to do that.
 
 - Libraries recognize a chunked array by ``isinstance(x, dask.array.Array)``, so `x.__class__` reports a subclass.
 - `dask.array.from_array` refuses such an object, and `asarray` returns it unconverted. These callers see the real class.

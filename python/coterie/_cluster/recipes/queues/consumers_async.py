@@ -39,10 +39,8 @@ from coterie.exceptions import (
     CoterieError,
     LockLostError,
     OverloadedError,
-    RequestError,
     StoppedError,
     UnavailableError,
-    _refusal_of,
 )
 
 # Seconds between two attempts to take an item during an outage.
@@ -225,12 +223,7 @@ class QueueConsumer(Uncopied):
     async def _return_lost_items(self) -> None:
         """Give back the items that were taken for a `get` that was canceled, or got no answer."""
         lost = self.requests.lost.copy()
-        try:
-            held = await self.chooser.current.held(self.lease.id) if self.lease.id else []
-        except RequestError as error:
-            if _refusal_of(error) != "unsupported":
-                raise
-            held = []  # the members lack queue support, so the lost request took no item
+        held = await self.chooser.current.held(self.lease.id) if self.lease.id else []
         # Wait for the other open requests. They may have taken items in `held` that are not yet recorded.
         await self._settle()
         reserved = {key for key, _ in [*self.reservations.items]}  # their revisions have changed

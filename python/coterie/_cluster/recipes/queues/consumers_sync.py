@@ -40,10 +40,8 @@ from coterie.exceptions import (
     CoterieError,
     LockLostError,
     OverloadedError,
-    RequestError,
     StoppedError,
     UnavailableError,
-    _refusal_of,
 )
 
 # Seconds between two attempts to take an item during an outage.
@@ -226,12 +224,7 @@ class QueueConsumer(Uncopied):
     def _return_lost_items(self) -> None:
         """Give back the items that were taken for a `get` that was canceled, or got no answer."""
         lost = self.requests.lost.copy()
-        try:
-            held = self.chooser.current.held(self.lease.id) if self.lease.id else []
-        except RequestError as error:
-            if _refusal_of(error) != "unsupported":
-                raise
-            held = []  # the members lack queue support, so the lost request took no item
+        held = self.chooser.current.held(self.lease.id) if self.lease.id else []
         # Wait for the other open requests. They may have taken items in `held` that are not yet recorded.
         self._settle()
         reserved = {key for key, _ in [*self.reservations.items]}  # their revisions have changed
