@@ -164,7 +164,7 @@ def set_up_servers(shell: Shell) -> None:
 @check(MAIN, "ci", parallel=True)
 def set_up_ci(shell: Shell) -> None:
     """Install what CI needs, while the wheel is built."""
-    shell.enter(SERVERS).run("scripts/servers.sh", env={"SERVERS": "backends"})
+    shell.enter(SERVERS).run("scripts/servers.sh", env={"SERVERS": "postgres"})
     shell.enter(DOWNSTREAM)
     shell.enter(LINTERS)  # last, because the build needs the same environment first
 
@@ -532,6 +532,7 @@ def test_last_manual(shell: Shell) -> None:
     """The programs of the last release's manual and examples."""
     variables = {"COTERIE_LAST_RELEASE": str(ROOT / export_release(shell, list(RELEASES)[-1]))}
     pytest(shell, f"{WORKERS} tests/releases/test_last_manual.py", env=variables, is_quiet=True)
+    pytest(shell, "tests/servers/test_job_examples.py -k without_a_worker", env=variables, is_quiet=True)
 
 
 @check(TESTS, "nightly")

@@ -1,6 +1,7 @@
 """The programs of the last release's manual and examples run, unless the changelog has an upgrade step for them.
 
 `make test-last-manual` runs it. `COTERIE_LAST_RELEASE` names a directory with the files of that release.
+The examples that need a database run in tests/servers/test_job_examples.py, which reads the same variable.
 """
 
 import os
@@ -20,8 +21,6 @@ UPGRADED = {}
 PROJECTS = {
     "examples/application_faults": ["-k", "not wrong", "--coterie-seeds=3"],
     "examples/simulated_protocols": ["--coterie-seeds=3"],
-    "examples/django_jobs": [],
-    "examples/fastapi_jobs": [],
     "tests/python/test_tutorial.py": ["--noconftest"],
     "tests/python/test_examples.py": ["--noconftest", "-k", "default"],
 }

@@ -21,7 +21,7 @@ import coterie
 from support.ports import free_ports
 from support.waiting import TIMEOUT, eventually
 
-EXAMPLES = Path(__file__).parents[2] / "examples"
+EXAMPLES = Path(os.environ.get("COTERIE_LAST_RELEASE") or Path(__file__).parents[2], "examples")
 needs_django = pytest.mark.skipif(sys.version_info < (3, 12), reason="Django 6 needs Python 3.12")
 
 

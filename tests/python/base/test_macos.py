@@ -11,7 +11,7 @@ from unittest import mock
 
 import pytest
 
-from coterie._base.system import free_memory, supervision
+from coterie._base.system import descendants, free_memory, supervision
 
 
 def load_for(platform, module):
@@ -38,9 +38,15 @@ def test_a_command_ends_although_its_group_of_zombies_refuses_signals():
             raise PermissionError(errno.EPERM, os.strerror(errno.EPERM))
         os.killpg(-target, number)
 
-    with subprocess.Popen(["sleep", "60"], process_group=0) as child, mock.patch("os.kill", kill):
-        load_for("darwin", supervision)["_end"](child, -child.pid, 30)
-        assert child.returncode == -signal.SIGTERM
-        # Elsewhere, this error means that the command runs as another user.
-        with pytest.raises(PermissionError):
-            load_for("linux", supervision)["_signal"](-child.pid, 0)
+    with mock.patch.object(sys, "platform", "darwin"):
+        supervisor = runpy.run_path(supervision.__file__)["_Supervisor"](None, 0, [])
+        with (
+            subprocess.Popen(["sleep", "60"], process_group=0) as child,
+            mock.patch("os.kill", kill),
+            # The supervisor would end and collect the test's other children, too.
+            mock.patch("os.waitpid", lambda _, flags, wait=os.waitpid: wait(child.pid, flags)),
+            mock.patch.object(descendants, "find", list),
+        ):
+            supervisor._has_group, supervisor._command, supervisor._target = True, child.pid, -child.pid
+            supervisor._end(30)
+    assert os.WTERMSIG(supervisor._status) == signal.SIGTERM

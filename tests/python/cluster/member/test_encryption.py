@@ -161,6 +161,10 @@ def test_a_client_is_refused_through_a_relay_that_decrypts(tmp_path: Path, user:
     with alone(tmp_path) as member, relay(port_of(member), decrypting(tmp_path, seen)) as port:
         with connect(port, secret=secret) as client, pytest.raises(AuthError, match="the secret differs"):
             client.kv[KEY] = VALUE
+        assert member.kv.get(KEY) is None
+        if user is not None:
+            member.roles.grant(user, read="")
+            member.roles.enable()
         with connect(port_of(member), secret=secret) as client:
             assert client.kv.get(KEY) is None
     assert any(chunk.startswith(MAGIC) for chunk in seen)

@@ -9,34 +9,9 @@ import types
 import pytest
 
 import coterie
+from support.programs import read_program
 
-SOURCE = """
-import datetime as dt, functools, os, random, secrets, time, uuid
-from datetime import date, datetime
-from random import choice, random as draw
-from time import monotonic
-from uuid import uuid4 as new_id
-from coterie.client import reads
-
-def timed(method):
-    @functools.wraps(method)
-    def call(self):
-        time.perf_counter()
-        return method(self)
-    return call
-
-class Log:
-    def __init__(self):
-        self.values, self.rng, self.time = [], random.Random(1), date(2020, 1, 1)
-
-    @timed
-    def add(self):
-        {}
-
-    @reads
-    def age(self):
-        return time.time()
-"""
+SOURCE = read_program(__file__, "log_template.py")
 
 
 @pytest.fixture
