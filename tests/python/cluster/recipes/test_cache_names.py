@@ -59,6 +59,23 @@ class LockedShop(Shop):
         self.number, self.lock = number, threading.Lock()
 
 
+class PrivateShop:
+    def __init__(self, number):
+        self._shop = LockedShop(number)
+
+    def count(self, article):
+        return self._shop.count(article)
+
+
+class Scaled:
+    def __init__(self, factor, function):
+        functools.update_wrapper(self, function)
+        self.factor = factor
+
+    def __call__(self, article):
+        return self.factor * self.__wrapped__(article)
+
+
 def closure(value, get=lambda value: value):
     def count(_article):
         return get(value)
@@ -80,11 +97,13 @@ PAIRS = {
     ],
     "defaults": [lambda _, shop=Shop(n): shop.number for n in (3, 100)],  # noqa: B008 - it binds the value
     "decorated": (without_wraps(price), without_wraps(stock)),
+    "decorated by a class": [Scaled(n, closure(1)) for n in (3, 100)],
     "lru_cache": [functools.lru_cache(0)(closure(n)) for n in (3, 100)],
     "partials": [functools.partial(Shop.count, Shop(n)) for n in (3, 100)],
     "bound methods": (Shop(3).count, Shop(100).count),
     "built-in methods": ({"tea": 3}.get, {"tea": 100}.get),
     "unpicklable instances": (LockedShop(3).count, LockedShop(100).count),
+    "private and nested attributes": (PrivateShop(3).count, PrivateShop(100).count),
     "callable objects": (Shop(3), Shop(100)),
 }
 
@@ -96,6 +115,26 @@ def test_each_function_gets_and_keeps_its_own_result(client: Client, kind: str) 
     revision = client.status().revision
     assert (first("tea"), second("tea")) == (3, 100)
     assert client.status().revision == revision
+
+
+def test_values_that_are_assigned_after_the_decorator_count(client: Client) -> None:
+    class Branch:
+        def __init__(self, number):
+            self.count = client.cached("branch", ttl=600)(self._count)
+            self._number = number
+
+        def _count(self):
+            calls.append(self._number)
+            return self._number
+
+    def counter(number):
+        count = client.cached("counter", ttl=600)(lambda: later)
+        later = number
+        return count
+
+    assert [Branch(number).count() for number in (3, 100, 3)] == [3, 100, 3]
+    assert calls == [3, 100]
+    assert [counter(number)() for number in (3, 100)] == [3, 100]
 
 
 def test_a_function_that_is_decorated_again_finds_its_results(client: Client) -> None:

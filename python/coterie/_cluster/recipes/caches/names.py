@@ -7,24 +7,28 @@ import functools
 import inspect
 import sys
 import weakref
+from collections.abc import Callable
 from pathlib import Path
 from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
+from coterie._base.inspection.origins import is_user_code
 from coterie._cluster.recipes.pickling.pickles import digest_of
 
 _SCRIPTS = ("__main__", "__mp_main__")
+# How deep closures and unpicklable values are taken apart.
+_DEPTH_MAX = 50
 
 
 class _Value:
     """A value that is bound to a function, and its description at that time."""
 
-    def __init__(self, value: Any) -> None:
+    def __init__(self, value: Any, describe: Callable[[object], object]) -> None:
         self._value = value  # keeps its id from being reused
         kind = type(value)
         # The class may be defined in the script in one process, and in its import in another.
         digest = digest_of(value, kind.__module__)
-        self.description = _name_of(kind), digest or [digest_of(part) for part in _parts_of(value)]
+        self.description = _name_of(kind), digest or digest_of(_describe_parts(value, describe))
 
 
 # By their ids, so that a function stays the same if it changes such a value and is then decorated again.
@@ -39,9 +43,19 @@ class Identity:
     def __init__(self, prefix: str, function: object, client: object, tag: str = "") -> None:
         self.prefix = prefix
         self._values = list[_Value]()
-        #: The digest of all that identifies the function. The cache's own client differs between processes.
-        self.tag = tag or digest_of(self._describe(function, [id(client)]))[:16]
+        self._function = function
+        self._client_id = id(client)
+        self._tag = tag
         _identities[id(self)] = self
+
+    @property
+    def tag(self) -> str:
+        """The digest of all that identifies the function, except for the cache's client, which differs by process.
+
+        Its first use fixes it. The decorator runs too early, because a constructor may set attributes after it.
+        """
+        self._tag = self._tag or digest_of(self._describe(self._function, [self._client_id]))[:16]
+        return self._tag
 
     def is_alone(self) -> bool:
         """Return whether this process caches no other function under the same name."""
@@ -49,14 +63,16 @@ class Identity:
         return all(each.prefix != self.prefix or each.tag == self.tag for each in others)
 
     def _describe(self, value: Any, skipped: list[int]) -> object:
-        if id(value) in skipped:
+        if id(value) in skipped or len(skipped) > _DEPTH_MAX:
             return None
         # A closure may contain itself.
         describe = functools.partial(self._describe, skipped=[*skipped, id(value)])
         kind = type(value)  # `isinstance` would evaluate a lazy proxy
         wrapped = inspect.getattr_static(value, "__wrapped__", None)
-        # The closure of a cached function holds the state of its process.
-        if type(wrapped) is FunctionType and (kind is not FunctionType or "invalidate" in vars(value)):
+        # The closure of a cached function holds the state of its process, and so may a library's wrapper.
+        if callable(wrapped) and (
+            "invalidate" in vars(value) if kind is FunctionType else not is_user_code(kind)
+        ):
             description = describe(wrapped)
         elif kind is FunctionType:
             # All lambdas of a scope have one name.
@@ -72,20 +88,24 @@ class Identity:
         elif issubclass(kind, type | ModuleType):
             description = _name_of(value) if issubclass(kind, type) else value.__name__
         else:
-            bound = _values.get(id(value)) or _values.setdefault(id(value), _Value(value))
+            bound = _values.get(id(value)) or _values.setdefault(id(value), _Value(value, describe))
             self._values.append(bound)
             description = bound.description
         return description
 
 
-def _parts_of(value: Any) -> list[object]:
-    """Return the elements or the public attributes of a value that cannot be pickled as a whole."""
+def _describe_parts(value: Any, describe: Callable[[object], object]) -> list[object]:
+    """Describe the elements or the attributes of a value that cannot be pickled as a whole."""
     with contextlib.suppress(Exception):  # it has no attributes, or is a proxy without a target
         if isinstance(value, list | tuple):
-            return [*value]
+            return [*map(describe, value)]
         if isinstance(value, dict):
-            return [*value.items()]
-        return [item for item in [*vars(value).items()] if not item[0].startswith("_")]
+            return [*map(describe, [*value.keys(), *value.values()])]
+        attributes = [*vars(value).items()]
+        if is_user_code(type(value)):
+            return [(name, describe(part)) for name, part in attributes]
+        # The private and nested state of a library's object, such as a pool of connections, differs between processes.
+        return [digest_of(item) for item in attributes if not item[0].startswith("_")]
     return []
 
 

@@ -106,14 +106,13 @@ class Keys:
         self._ending = _ending_of(function) + ",".join(sorted(ignore)).encode()
 
     def identify(self, function: object, client: object) -> Identity:
-        """Return the function's identity, which the first call of this method fixes."""
+        """Return the function's identity."""
         if self._identity is None:
             self._identity = Identity(self._home, function, client, self._tag)
-            self._tag = self._identity.tag
         return self._identity
 
     def __getstate__(self) -> dict[str, object]:
-        return vars(self) | {"_identity": None}
+        return vars(self) | {"_identity": None, "_tag": self._identity.tag if self._identity else self._tag}
 
     def of(self, args: Arguments, named: Keywords) -> tuple[str, bytes]:
         """Return a call's key, and the suffix that a stored result must have to be valid for this call."""
