@@ -167,7 +167,7 @@ def test_a_forgotten_await_never_passes_for_a_value(use):
 def test_a_forgotten_await_is_not_stored(codec):
     async def test(client):
         prices = await client.object("prices", dict, codec=codec)
-        with pytest.raises(coterie.ConfigError):
+        with pytest.raises(coterie.ConfigError, match="write `await`" if codec == "pickle" else "JSON"):
             await prices.update(milk=prices.get("tea"))
         assert await prices.copy() == {}
 

@@ -12,6 +12,7 @@ from typing import ClassVar, NamedTuple
 
 import pydantic
 import pytest
+import yaml
 
 from coterie.client import reads
 
@@ -162,6 +163,13 @@ def test_a_value_that_was_read_refuses_changes_and_its_copies_are_plain(share, p
         assert (type(each), each) == (type(plain), plain)
         exec(change, {"value": each})
     assert shared["key"] == plain
+
+
+@pytest.mark.parametrize("dump", [yaml.dump, yaml.safe_dump])
+def test_yaml_writes_a_value_that_was_read_like_a_plain_one(share, dump):
+    shared = share(dict)
+    shared["key"] = plain = {"cakes": ["plum", {"sizes": {1}}]}
+    assert dump(shared["key"]) == dump(plain)
 
 
 @pytest.mark.parametrize(

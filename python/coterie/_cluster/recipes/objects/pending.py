@@ -58,6 +58,6 @@ class Pending(Coroutine[Any, Any, Any]):
         raise TypeError(self._message())
 
 
-_CONVERSIONS = ["str", "format", "float", "index", "neg", "abs", "round"]
+_CONVERSIONS = ["str", "format", "float", "index", "neg", "abs", "round", "reduce_ex"]
 for _name in {*OPERATORS, *(f"__{name}__" for name in _CONVERSIONS)} - {"__bool__"}:
     setattr(Pending, _name, Pending._refuse)  # noqa: SLF001 - this completes the class

@@ -177,6 +177,8 @@ def read_only_class(kind: Any) -> Any:
         members["__missing__"] = _default
     members |= {name: _on_copies(getattr(kind, name)) for name in names if hasattr(kind, name)}
     calls = {"__call__": lambda _, *args, **named: kind(*args, **named), "_coterie_read_only": True}
+    if kind in _BUILT_IN:  # serializers such as PyYAML choose a format by ``type(value).__mro__[0]``
+        calls["__mro__"] = property(lambda _: kind.__mro__)
     return type("ReadOnly", (type(kind),), calls)(kind.__name__, (kind,), members)
 
 
