@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import itertools
 import time
 from collections.abc import Iterator
 
 import pytest
 
 import coterie
+from coterie._cluster.backends.etcd.keys import EtcdKeys
 from coterie._cluster.backends.etcd.server import EtcdServer
 from coterie.client import Client
 from support.waiting import eventually
@@ -81,6 +83,41 @@ def test_more_locks_than_a_transaction_has_steps_are_spared(client):
     assert all(lock.key in client.kv for lock in locks)
     for lock in locks:
         lock.release()
+
+
+@pytest.mark.parametrize("conditions", [0, 1])
+def test_a_transaction_deletes_a_prefix_that_gets_new_keys_during_each_listing(
+    client, monkeypatch, conditions
+):
+    listed = EtcdKeys._leased
+    numbers = itertools.count()
+    locks = []
+
+    def listed_slowly(self, keys, timeout):
+        entries = listed(self, keys, timeout)
+        client.kv.put(f"users/new-{next(numbers)}", "", ttl=600)
+        locks.append(client.lock(f"users/job-{len(locks)}"))
+        locks[-1].acquire()
+        return entries
+
+    monkeypatch.setattr(EtcdKeys, "_leased", listed_slowly)
+    client.kv.put("users/ann", "", ttl=600)
+    transaction = client.kv.transaction().delete(prefix="users/").put("done", "")
+    if conditions:
+        transaction.require("done", exists=False)
+    assert transaction.commit().results == [2, None]
+    assert list(client.kv) == [b"done"]
+    locks[0].release()  # raises if the lock's key was deleted
+
+
+def test_a_transaction_deletes_as_many_prefixes_as_it_has_steps(client):
+    client.kv.put_many((f"users/{number}/name", "") for number in range(128))
+    transaction = client.kv.transaction()
+    for number in range(128):
+        transaction.delete(prefix=f"users/{number}/")
+    assert transaction.commit().results == [1] * 128
+    with pytest.raises(coterie.RequestError, match="outside a transaction"):
+        transaction.require("a", exists=False).commit()
 
 
 def test_a_watch_reports_no_locks(client):

@@ -10,6 +10,7 @@ import pytest
 
 import coterie
 import coterie.aio
+from coterie._cluster.backends.redis.keys import RedisKeys
 from coterie.client import Client
 
 OWN = [b"a", b"c", b"coterie", b"coterie.", b"coterie0", b"cow", b"users/ann", b"\xff"]
@@ -109,6 +110,34 @@ def test_a_range_around_the_recipes_is_of_one_revision(client):
     finally:
         stop.set()
         writer.join()
+
+
+@pytest.mark.parametrize("url", ["redis"], indirect=True)
+def test_a_range_with_a_limit_reads_few_keys_beside_a_writer(client, monkeypatch):
+    client.kv.put_many((f"z{number}", "") for number in range(1000))
+    read = RedisKeys.range
+    sizes = []
+
+    def read_beside_a_writer(self, *question):
+        client.kv["a"] = "1"
+        reply = read(self, *question)
+        sizes.append(len(reply[0]))
+        return reply
+
+    monkeypatch.setattr(RedisKeys, "range", read_beside_a_writer)
+    assert keys(client.kv.range(limit=6)) == OWN[:6]
+    assert sum(sizes) < 100
+
+
+def test_a_watch_of_a_locks_key_reports_the_release_or_is_refused(client, url):
+    with client.lock("job") as lock:
+        if url.startswith(("redis:", "zookeeper:")):
+            with pytest.raises(coterie.RequestError, match="the key of a lock"):
+                client.watch(key=lock.key)
+            return
+        watch = client.watch(key=lock.key, start_revision=lock.token + 1)
+    with watch:
+        assert next(watch).kind == "delete"
 
 
 def test_a_watch_reports_recipes_only_if_its_prefix_names_them(client):

@@ -89,7 +89,15 @@ class RecordKeys(Server, Keys):
     def change_id(self, revision: int, timeout: float) -> bytes | None:
         """Return the id of a revision; None if the history does not have it."""
 
+    @abstractmethod
+    def is_lock(self, key: bytes) -> bool:
+        """Return whether a key is that of a lock or an election. The history has no changes of such keys."""
+
     def watch(self, key: Key, prefix: bool, start: int | None, previous: bool) -> RecordWatch:
+        if not prefix and self.is_lock(encoded(key)):
+            raise RequestError(
+                f"this backend cannot watch {key!r}, the key of a lock; use lock.lost or election.observe()"
+            )
         first = first_revision(self, start, self.timeout)
         last_id = None
         # A watch can also begin during an outage.

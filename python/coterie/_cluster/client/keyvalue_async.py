@@ -235,8 +235,13 @@ class KeyValue(Requester[Core]):
                     entries.revision, span.bounds(), left, descending, keys_only, wait
                 )
             return entries
-        whole = await self._read(bounds, None, descending, keys_only, revision, wait)
-        return Entries([each for each in whole if not each.key.startswith(RECIPES)][:limit], whole.revision)
+        size = limit
+        while True:
+            whole = await self._read(bounds, size, descending, keys_only, revision, wait)
+            own = [each for each in whole if not each.key.startswith(RECIPES)][:limit]
+            if size is None or len(whole) < size or len(own) == limit:
+                return Entries(own, whole.revision)
+            size *= 8
 
     async def _read_at(
         self, revision: int, bounds: Bounds, limit: int | None, descending: bool, keys_only: bool, wait: float

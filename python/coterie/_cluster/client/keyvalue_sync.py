@@ -215,8 +215,13 @@ class KeyValue(Requester[Core]):
                 left = limit and limit - len(entries)
                 entries += self._read_at(entries.revision, span.bounds(), left, descending, keys_only, wait)
             return entries
-        whole = self._read(bounds, None, descending, keys_only, revision, wait)
-        return Entries([each for each in whole if not each.key.startswith(RECIPES)][:limit], whole.revision)
+        size = limit
+        while True:
+            whole = self._read(bounds, size, descending, keys_only, revision, wait)
+            own = [each for each in whole if not each.key.startswith(RECIPES)][:limit]
+            if size is None or len(whole) < size or len(own) == limit:
+                return Entries(own, whole.revision)
+            size *= 8
 
     def _read_at(
         self, revision: int, bounds: Bounds, limit: int | None, descending: bool, keys_only: bool, wait: float

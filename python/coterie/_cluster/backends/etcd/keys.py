@@ -32,6 +32,7 @@ _PAGE = 10_000
 # How often a deletion by prefix is tried while keys that could be locks keep appearing in its range.
 _TRIES = 20
 _USE_DELETE = "use a longer prefix, or kv.delete(prefix=...) outside a transaction"
+_TOO_MANY = f"with the locks that it must spare, the transaction exceeds {STEPS_MAX} steps: {_USE_DELETE}"
 
 _COMPARISONS = {"==": "EQUAL", "!=": "NOT_EQUAL", ">": "GREATER", "<": "LESS"}
 _TARGETS = {"value": "VALUE", "version": "VERSION", "create_revision": "CREATE", "mod_revision": "MOD"}
@@ -49,52 +50,57 @@ class EtcdKeys(EtcdServer, Keys):
         """Send a write at most once, because etcd cannot tell a duplicate from a new write."""
         until = now() + timeout
         self.check_connection(timeout)
-        if path == "kv/txn" and any(map(_deleted_range, [*question["success"], *question["failure"]])):
-            return self._write_around_locks(question, timeout)
+        steps = [*question["success"], *question["failure"]] if path == "kv/txn" else []
+        if ranges := {keys for step in steps if (keys := _deleted_range(step))}:
+            return self._write_around_locks(question, ranges, timeout)
         return self.request(path, question, until - now(), changes=True)
 
-    def _write_around_locks(self, question: Json, timeout: float) -> Json:
-        """Run a transaction whose deletions of ranges spare the keys of locks.
+    def _write_around_locks(self, question: Json, ranges: set[Range], timeout: float) -> Json:
+        """Run a transaction whose deletions of `ranges` spare the keys of locks.
 
-        Each range is cut at the known locks. An outer transaction requires that no lock is in what remains.
+        Each range is cut at the known locks, and guards require that no lock is in what remains.
         """
-        steps = [*question["success"], *question["failure"]]
-        ranges = {keys for step in steps if (keys := _deleted_range(step))}
-        # For each range, its keys with a lease, and the revision at which they were read. At first, assume none.
-        leased: dict[Range, tuple[list[Entry], int]] = dict.fromkeys(ranges, ([], 0))
+        # The keys of each range that had a lease at `revision`. At first, assume none.
+        leased: dict[Range, dict[bytes, Entry]] = {keys: {} for keys in ranges}
+        revision = 0
         for _ in range(_TRIES):
-            guards = []
-            cuts: dict[Range | None, list[Json]] = {}
-            for keys, (entries, revision) in leased.items():
-                parts = [*gaps(keys, filter(is_lock_key, entries))]
-                cuts[keys] = [{"request_delete_range": key_question(*part)} for part in parts]
-                if len(parts) > STEPS_MAX:
-                    raise TooLargeError(f"more than {STEPS_MAX} locks are under the prefix: {_USE_DELETE}")
-                for part in parts:
-                    has_leases = any(is_within(entry.key, *part) for entry in entries)
-                    guards.append(no_new_keys(part, revision) if has_leases else no_leases(part))
+            cuts, guards = _cut(leased, revision)
             groups = {
                 branch: [cuts.get(_deleted_range(step), [step]) for step in question[branch]]
                 for branch in ("success", "failure")
             }
             inner = question | {branch: [*chain(*each)] for branch, each in groups.items()}
-            outer = {"compare": guards, "success": [{"request_txn": inner}]}
+            # Conditions need a nested transaction, which shares etcd's limit on steps with the guards.
+            is_nested = bool(question["compare"])
+            if max(map(len, inner.values())) + is_nested * len(guards) > STEPS_MAX:
+                raise TooLargeError(_TOO_MANY)
+            # Fetch the latest keys with the failure, so that few others can appear before the next try.
+            latest = {"min_mod_revision": str(revision + 1), "keys_only": True}
+            outer = {
+                "compare": guards,
+                "success": [{"request_txn": inner}] if is_nested else inner["success"],
+                "failure": [{"request_range": key_question(*keys) | latest} for keys in leased if revision],
+            }
             response = self.request("kv/txn", outer, timeout, changes=True)
             if response.get("succeeded", False):
-                result: Json = response["responses"][0]["response_txn"]
+                result: Json = response["responses"][0]["response_txn"] if is_nested else response
                 answers = iter(result.get("responses", []))
                 ran = groups["success" if result.get("succeeded", False) else "failure"]
                 joined = [_joined([*islice(answers, len(group))]) for group in ran]
                 return result | {"header": response["header"], "responses": joined}
-            leased = {keys: self._leased(keys, timeout) for keys in ranges}
+            for at, (keys, entries) in enumerate(leased.items()):
+                if revision:
+                    changed = response["responses"][at]["response_range"].get("kvs", [])
+                    entries.update((each[0], Entry(*each)) for each in map(decode_entry, changed))
+                else:
+                    entries.update((each.key, each) for each in self._leased(keys, timeout))
+            revision = int(response["header"]["revision"])
         raise TooLargeError(f"keys that may be locks keep appearing under the prefix: {_USE_DELETE}")
 
-    def _leased(self, keys: Range, timeout: float) -> tuple[list[Entry], int]:
-        """Return the entries of a range that have a lease, without their values, and the revision of the read."""
-        leased = []
-        for entries, revision in self._pages(keys, None, timeout):  # noqa: B007 - there is at least one page
-            leased += [entry for each in entries if (entry := Entry(*each)).lease]
-        return leased, revision
+    def _leased(self, keys: Range, timeout: float) -> list[Entry]:
+        """Return the entries of a range that have a lease, without their values."""
+        pages = self._pages(keys, None, timeout)
+        return [entry for entries, _ in pages for each in entries if (entry := Entry(*each)).lease]
 
     def _pages(
         self, keys: Range, revision: int | None, timeout: float
@@ -217,6 +223,23 @@ def _deleted_range(step: Json) -> Range | None:
     if "range_end" not in request or not spares_locks(low := b64decode(request["key"])):
         return None
     return low, None if (high := b64decode(request["range_end"])) == b"\0" else high
+
+
+def _cut(
+    leased: Mapping[Range, Mapping[bytes, Entry]], revision: int
+) -> tuple[dict[Range | None, list[Json]], list[Json]]:
+    """Return the deletions between the known locks of each range, and the conditions that no other lock is there."""
+    cuts: dict[Range | None, list[Json]] = {}
+    guards = []
+    for keys, entries in leased.items():
+        parts = [*gaps(keys, filter(is_lock_key, entries.values()))]
+        if len(parts) > STEPS_MAX:
+            raise TooLargeError(_TOO_MANY)
+        cuts[keys] = [{"request_delete_range": key_question(*part)} for part in parts]
+        for part in parts:
+            has_leases = any(entry.lease and is_within(key, *part) for key, entry in entries.items())
+            guards.append(no_new_keys(part, revision) if has_leases else no_leases(part))
+    return cuts, guards
 
 
 def _joined(answers: list[Json]) -> Json:

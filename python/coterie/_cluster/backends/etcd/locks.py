@@ -167,7 +167,7 @@ class EtcdCore(EtcdExpiringKeys, Queues):
         if newest.get("more", False):
             question = {"compare": [*map(no_leases, gaps(keys, entries))]}
             if not self.request("kv/txn", question, timeout).get("succeeded", False):
-                entries, _ = self._leased(keys, timeout)
+                entries = self._leased(keys, timeout)
         # The range also has the keys of locks whose names begin with this name and a slash.
         waiters = [entry for entry in entries if entry.key == queue + b"/%x" % entry.lease]
         return sorted(waiters, key=lambda entry: entry.create_revision)

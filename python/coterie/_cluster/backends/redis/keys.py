@@ -367,6 +367,9 @@ class RedisKeys(RedisServer, RecordKeys):
             total += abs(count)
         return total
 
+    def is_lock(self, key: bytes) -> bool:
+        return key.startswith((LOCK, ELECTION))
+
     def change_id(self, revision: int, timeout: float) -> bytes | None:
         id: bytes | None = self.ask(lambda limit: self.read(_CHANGE_ID, limit, [revision]), timeout)
         return id

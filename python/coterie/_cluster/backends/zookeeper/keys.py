@@ -140,7 +140,6 @@ class ZookeeperKeys(ZookeeperServer, RecordKeys):
         self._contended_until = 0.0
 
     def is_lock(self, key: bytes) -> bool:
-        """Return whether a key is the node of a lock or an election."""
         return key.startswith((f"{self.root}/locks/".encode(), f"{self.root}/elections/".encode()))
 
     def _path_of(self, key: bytes) -> str:
