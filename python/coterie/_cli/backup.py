@@ -32,8 +32,9 @@ cluster with `coterie restore`. The backup has no locks, no leases, and no keys 
 The backup keeps each key's value, create revision, modification revision, version and deadline. A checksum
 lets `coterie restore` and `coterie archive verify FILE` detect damage.
 
-An existing file is replaced only if it is empty, a backup of this store, or a backup that names no store, as
-those of release 0.9.0 and earlier. A restored store also replaces the backup that it came from, and older ones.
+An existing file is replaced only if it is empty, an earlier backup of this store, or a backup that names no
+store, as those of release 0.9.0 and before. A restored store also replaces the backup that it came from, and
+older ones.
 
 A differential backup reads all keys, and temporarily needs space for them next to the file.
 
@@ -168,7 +169,7 @@ def _back_up_directory(args: argparse.Namespace, file: str) -> tuple[int, int, i
         if not args.accept_loss:
             raise ConfigError("no backup was written: to accept the loss, add --accept-loss")
     identity, origin = member.lineage()
-    backups.check_replaceable(Path(args.file), identity, [origin])
+    backups.check_replaceable(Path(args.file), [(identity, revision), origin])
     return member.backup(file)
 
 

@@ -48,15 +48,14 @@ def back_up(url: str, file: str, dialer: Dialer, replaces: str | None = None) ->
             core.store_status(dialer.timeout)
         if url.startswith("coterie:"):
             _check_cluster(url, {it.id for it in members_of(core.members(dialer.timeout))}, dialer)
-        identity = core.member_status(dialer.timeout)[0]
-        check_replaceable(Path(replaces or file), identity, _origins(core, dialer))
+        check_replaceable(Path(replaces or file), _past(core, dialer))
         return core.backup(file, dialer.timeout)
 
 
-def check_replaceable(file: Path, identity: int, origins: Iterable[tuple[int, int]]) -> None:
-    """Refuse a file that is no backup, or that is the backup of another store than `identity`.
+def check_replaceable(file: Path, past: Iterable[tuple[int, int]]) -> None:
+    """Refuse a file that is no backup, or that is a backup from outside a store's past.
 
-    `origins` has the store and the revision from which this one was restored. Backups up to there are its own past.
+    `past` has the store itself and the one from which it was restored, each with the last revision that it contains.
     """
     source = _source_of(file)
     # An interrupted backup leaves a `.part` file, which begins with zeros until it is complete.
@@ -67,9 +66,9 @@ def check_replaceable(file: Path, identity: int, origins: Iterable[tuple[int, in
             f"no backup was written: {part if source else file} exists, and is no backup. Choose another name, or move it away"
         )
     store, revision = source
-    if store not in (0, identity) and not any(store == it and revision <= last for it, last in origins):
+    if store and not any(store == it and revision <= last for it, last in past):
         raise ConfigError(
-            f"no backup was written: {file} is the backup of another store, or has writes that a restore left out. "
+            f"no backup was written: {file} is the backup of another store, or has writes that this store lacks. "
             "Choose another name, or move it away"
         )
 
@@ -86,8 +85,9 @@ def _head(file: Path) -> bytes:
         return stream.read(256)
 
 
-def _origins(core: _coterie.ClientCore, dialer: Dialer) -> Iterator[tuple[int, int]]:
-    """Yield the store and the revision from which each member was restored. Those that were added later have zeros."""
+def _past(core: _coterie.ClientCore, dialer: Dialer) -> Iterator[tuple[int, int]]:
+    """Yield the store and its revision, then those from which each member was restored. Later members have zeros."""
+    yield core.member_status(dialer.timeout)[0], core.store_status(dialer.timeout)[0]
     yield _origin(core, dialer.timeout)
     for member in members_of(core.members(dialer.timeout)):
         with (

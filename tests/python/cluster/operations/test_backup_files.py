@@ -104,7 +104,19 @@ def test_a_restored_store_replaces_the_backups_of_its_past_but_no_later_ones(sch
     for file in ("sunday", "monday", "hourly", "monday"):
         back_up(f"{scheme}shop", file)
         assert value_in(file) == b"restored"
-    with pytest.raises(CommandError, match="writes that a restore left out"):
+    with pytest.raises(CommandError, match="writes that this store lacks"):
         back_up(f"{scheme}shop", "tuesday")
     with pytest.raises(CommandError, match="the backup of another store"):
         back_up(f"{scheme}shop", "other")
+
+
+@pytest.mark.parametrize("options", [[], ["--since", "full"]])
+def test_an_older_copy_of_a_store_does_not_replace_a_later_backup(scheme, options):
+    back_up("shop", "full")
+    shutil.copytree("shop", "copy")
+    put("shop", "later")
+    back_up("shop", "nightly")
+    with pytest.raises(CommandError, match="has writes that this store lacks"):
+        back_up(f"{scheme}copy", "nightly", *options)
+    assert value_in("nightly") == b"later"
+    back_up(f"{scheme}copy", "full")
