@@ -89,3 +89,71 @@ def test_a_killed_wrapper_leaves_the_queue(member) -> None:
         eventually(lambda: len(member.locks()) == 2)
         wrapper.kill()
         eventually(lambda: len(member.locks()) == 1)
+
+
+@contextlib.contextmanager
+def in_terminal(script: str, *words: str) -> Iterator[tuple[subprocess.Popen, int]]:
+    """Yield a shell that runs `script` with the arguments `words`, and its terminal."""
+    terminal, line = os.openpty()
+    command = ["bash", "-c", f'exec <"$0" 2>"$0"; {script}', os.ttyname(line), *words]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, start_new_session=True) as shell:
+        try:
+            yield shell, terminal
+        finally:
+            os.close(line)
+            os.close(terminal)
+
+
+@pytest.mark.parametrize("redirection", ["", "< /dev/null"])
+@pytest.mark.parametrize(("trap", "rest"), [("", b""), ("trap 'exit 3' INT;", b"next 3\n")])
+def test_ctrl_c_ends_the_calling_script_unless_the_command_handles_it(
+    member, redirection, trap, rest
+) -> None:
+    command = [
+        *LOCK,
+        "--url",
+        member.url,
+        "job",
+        "--",
+        "sh",
+        "-c",
+        f"{trap} echo; while :; do sleep 0.1; done",
+    ]
+    with in_terminal(f'"$@" {redirection}; echo next $?', *command) as (shell, terminal):
+        shell.stdout.readline()
+        os.write(terminal, b"\x03")
+        assert shell.communicate(timeout=TIMEOUT)[0] == rest
+    assert not member.locks()
+
+
+def test_ctrl_c_ends_a_script_that_waits_for_the_lock(member) -> None:
+    command = [*LOCK, "--url", member.url, "job", "--", "true"]
+    with member.lock("job"), in_terminal('"$@"; echo next', *command) as (shell, terminal):
+        eventually(lambda: len(member.locks()) == 2)
+        os.write(terminal, b"\x03")
+        assert shell.communicate(timeout=TIMEOUT)[0] == b""
+
+
+@pytest.mark.parametrize("name", ["SIGTSTP", "SIGTTIN", "SIGTTOU"])
+def test_a_job_that_is_suspended_as_its_command_starts_keeps_its_lock(member, name) -> None:
+    # The signal arrives just before the supervisor leaves the job.
+    program = f"""if True:
+        import os, signal, coterie.__main__
+        leave = os.setpgid
+        os.setpgid = lambda *ids: (os.killpg(0, signal.{name}), leave(*ids))
+        coterie.__main__.main()"""
+    options = ["--url", member.url, "--ttl=1", "--kill-after=0.1"]
+    command = [sys.executable, "-c", program, "lock", *options, "job", "--", "sleep", "600"]
+    with in_terminal('set -m; "$@"; echo; read _; kill -9 %1', *command) as (shell, terminal):
+        shell.stdout.readline()
+        was_free = member.lock("job").acquire(timeout=2)
+        os.write(terminal, b"\n")
+        shell.wait(TIMEOUT)
+    assert not was_free
+
+
+def test_a_script_without_an_interpreter_line_is_refused_with_the_remedy(member, tmp_path) -> None:
+    (script := tmp_path / "script").write_text("true\n")
+    script.chmod(0o755)
+    done = subprocess.run([*LOCK, "--url", member.url, "job", "--", script], capture_output=True, check=False)
+    assert (done.returncode, b"#!/bin/sh" in done.stderr) == (126, True)

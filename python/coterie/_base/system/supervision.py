@@ -50,6 +50,7 @@ if sys.platform == "win32":
 
 else:
     import contextlib
+    import errno
     import os
     import pickle
     import signal
@@ -77,6 +78,12 @@ else:
         """Call `main` in a forked supervisor, forward signals to it, and return or raise its outcome."""
         # An ignored signal, as under nohup, must stay ignored in the command.
         stops = [each for each in _STOPS if signal.getsignal(each) != signal.SIG_IGN]
+        received: set[int] = set()
+
+        def forward(number: int, _: object) -> None:
+            received.add(number)
+            _signal(child, number)
+
         with contextlib.ExitStack() as stack:
             guard = stack.enter_context(
                 subprocess.Popen(["/bin/sh", "-c", _GUARD], stdin=subprocess.PIPE, start_new_session=True)  # noqa: S603 - a constant
@@ -94,9 +101,7 @@ else:
                 _Supervisor(far, guard.stdin.fileno(), stops).run(main, mask)  # type: ignore[union-attr]
             far.close()
             for each in (*stops, _ECHO):
-                stack.callback(
-                    signal.signal, each, signal.signal(each, lambda number, _: _signal(child, number))
-                )
+                stack.callback(signal.signal, each, signal.signal(each, forward))
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
             report = b"".join(iter(lambda: near.recv(1 << 16), b""))
             status = os.waitpid(child, 0)[1]
@@ -105,6 +110,11 @@ else:
                 _kill_descendants(spared)
                 return _shell_status(status)
         outcome: int | BaseException = pickle.loads(report)  # noqa: S301 - from our own child
+        is_interrupted = outcome == 128 + signal.SIGINT or isinstance(outcome, KeyboardInterrupt)
+        if is_interrupted and signal.SIGINT in received and _pass_terminal(os.getpgrp(), os.getpgrp()):
+            # After Ctrl-C, bash continues its script unless the signal itself ends this process.
+            signal.signal(signal.SIGINT, signal.SIG_DFL)
+            signal.raise_signal(signal.SIGINT)
         if isinstance(outcome, BaseException):
             raise outcome
         return outcome
@@ -162,11 +172,18 @@ else:
             """Run the command, and return its exit status as a shell would, or None if it was ended for the lock."""
             for each in (*self._stops, _ECHO, _ORPHANED):
                 signal.signal(each, lambda number, _: self._received.append(number))
+            # The terminal may suspend the job before this process has left it. The command does not inherit a handler.
+            for each in (signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU):
+                if signal.getsignal(each) != signal.SIG_IGN:
+                    signal.signal(each, lambda *_: None)
             descendants.adopt_orphans()
             try:
                 self._start(words, variables)
             except OSError as error:
-                complain(f"cannot run {words[0]!r}: {error.strerror}")
+                remedy = (
+                    ". Begin a script with a line such as #!/bin/sh" if error.errno == errno.ENOEXEC else ""
+                )
+                complain(f"cannot run {words[0]!r}: {error.strerror}{remedy}")
                 return 127 if isinstance(error, FileNotFoundError) else 126
             try:
                 return self._follow(hold, kill_after)
