@@ -483,9 +483,11 @@ class Archiver:
 
     @contextlib.contextmanager
     def _watches(self) -> Iterator[tuple[Watch, _RoleChanges]]:
+        core = context_of(self._client).core
         with (
             contextlib.closing(_RoleChanges(self._client, self._identity.revision)) as roles,
-            self._client.watch(start_revision=self._identity.revision + 1) as watch,
+            # Ask the core, because `Client.watch` leaves out the keys of recipes.
+            Watch(core.watch(b"", True, self._identity.revision + 1, False)) as watch,
         ):
             yield watch, roles
 
