@@ -88,6 +88,7 @@
 pub mod client;
 pub mod descriptors;
 pub mod node;
+mod pem;
 mod presence;
 pub mod proxy;
 pub mod rpc;

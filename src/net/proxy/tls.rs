@@ -16,7 +16,6 @@ use super::ProxySettings;
 use super::endpoints::Dialer;
 use super::locked;
 use super::stream::Stream;
-use crate::rpc::Pem;
 
 /// The files of the proxy's own certificate.
 #[derive(Clone, Debug)]
@@ -52,7 +51,7 @@ fn wrong(file: &Path, error: impl std::fmt::Display) -> io::Error {
 }
 
 fn read_pem(file: &Path) -> io::Result<Vec<u8>> {
-    Ok(Pem::text(&std::fs::read(file).map_err(|error| wrong(file, error))?))
+    Ok(crate::pem::normalize(&std::fs::read(file).map_err(|error| wrong(file, error))?))
 }
 
 impl CertificateFiles {

@@ -7,7 +7,6 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use encoding_rs::UTF_8;
 use rustls::client::WebPkiServerVerifier;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::{self, PemObject};
@@ -36,16 +35,6 @@ pub enum Pem {
     File(PathBuf),
     /// The PEM text itself.
     Bytes(Vec<u8>),
-}
-
-impl Pem {
-    /// Returns the contents of a PEM file as the parser needs them: in UTF-8, and with each section at the start of a
-    /// line. The parser would skip a section that `cat` has put behind another file's last line, or behind a
-    /// byte-order mark.
-    pub(crate) fn text(contents: &[u8]) -> Vec<u8> {
-        let (text, ..) = UTF_8.decode(contents);
-        text.replace('\u{feff}', "\n").replace("----------BEGIN", "-----\n-----BEGIN").into_bytes()
-    }
 }
 
 /// This end's certificates, the authority that it trusts, and that authority's revocation lists. The files
@@ -154,7 +143,7 @@ impl Tls {
 
     fn load(sources: &[PemSource; 3], contents: [Vec<u8>; 3]) -> Result<LoadedTls, CredentialError> {
         sources.iter().zip(&contents).try_for_each(|(source, bytes)| source.check_format(bytes))?;
-        let texts = contents.each_ref().map(|bytes| Pem::text(bytes));
+        let texts = contents.each_ref().map(|bytes| crate::pem::normalize(bytes));
         let [certificate, key, authority] = sources;
         let chain = certificate.certificates(&texts[0])?;
         if names::is_version_1(&chain[0]) {
