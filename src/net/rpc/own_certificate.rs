@@ -11,7 +11,6 @@ use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, Error};
 use x509_parser::prelude::X509Certificate;
 
-use super::Pem;
 use super::names::{has_host_of, host_of, parse};
 use super::tls::defect;
 
@@ -80,8 +79,8 @@ impl OwnCertificate {
 /// Returns the first certificate of `chain`, and its signers up to one of `authorities`. Both are PEM texts, in which
 /// anything but intact certificates is skipped. Unlike the verifier, this also follows expired certificates.
 pub fn path_of(chain: &[u8], authorities: &[u8]) -> Vec<CertificateSummary> {
-    let encoded: [Vec<_>; 2] =
-        [chain, authorities].map(|pem| CertificateDer::pem_slice_iter(&Pem::text(pem)).flatten().collect());
+    let encoded: [Vec<_>; 2] = [chain, authorities]
+        .map(|pem| CertificateDer::pem_slice_iter(&crate::pem::normalize(pem)).flatten().collect());
     let [chain, authorities]: [Vec<_>; 2] =
         encoded.each_ref().map(|all| all.iter().filter_map(|it| parse(it)).collect());
     let Some((leaf, intermediates)) = chain.split_first() else { return Vec::new() };
