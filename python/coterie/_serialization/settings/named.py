@@ -2,37 +2,33 @@
 
 from __future__ import annotations
 
-import itertools
 import logging
-import math
 import pickle
 import pkgutil
 import sys
-from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
-from types import FunctionType, ModuleType, SimpleNamespace
+from collections.abc import Iterable, Iterator
+from types import ModuleType
 from typing import Any
 
 from coterie._base.inspection.objects import read_namespace
 from coterie._base.inspection.origins import is_user_code
-from coterie._serialization.fingerprints import ATOMS
 from coterie._serialization.settings.descriptions import (
     DEFINITIONS,
     Describer,
     Description,
     Scope,
     is_filled_getter,
-    name_kind,
     read_parts,
 )
-from coterie._serialization.settings.merging import ObjectPairs, Path, is_refillable
+from coterie._serialization.settings.identities import (
+    LinkingDescriber,
+    pair_unnamed as pair_unnamed,  # noqa: PLC0414 - for the receiver
+)
+from coterie._serialization.settings.merging import is_refillable
 from coterie.exceptions import ConfigError
 
 #: The argument `settings`: whether to find the settings automatically, or their names.
 Selection = bool | tuple[str, ...]
-# How far below a module's globals, and among how many items of a container, other names for a setting are looked for.
-_DEPTH_MAX = 4
-_LENGTH_MAX = 1000
 
 
 def parse_selection(settings: object) -> Selection:
@@ -106,18 +102,16 @@ def _is_imported_object(module: str, name: str, value: object) -> bool:
     return False
 
 
-def describe_named(module: str, variables: dict[str, Any], describer: Describer) -> dict[str, Description]:
-    """Describe globals completely, or raise `ConfigError`."""
-    describer.room = math.inf
-    parts = {name: describer.describe(value) for name, value in variables.items()}
-    for name, description in parts.items():
-        if description.pickled is None or (description.parts and not description.is_complete()):
-            kind = [each.kind for each in description.walk() if each.pickled is None][-1]
+def describe_named(module: str, name: str, value: object, describer: LinkingDescriber) -> list[Description]:
+    """Return the description of a global, and then those of all that it holds, or raise `ConfigError`."""
+    descriptions = list(describer.describe_linked(value))
+    for each in descriptions:
+        if each.pickled is None:
             raise ConfigError(
-                f"the setting {module}.{name} cannot be pickled, because of an object of {kind}: "
+                f"the setting {module}.{name} cannot be pickled, because of an object of {each.kind}: "
                 "name only globals that hold data, and let each worker create the others"
             )
-    return parts
+    return descriptions
 
 
 def find_empty_names(names: tuple[str, ...]) -> Iterator[str]:
@@ -155,62 +149,3 @@ def find_unnamed_generators(
                 f"All workers draw the same random numbers from their copies of {name}. "
                 f"In settings=[…], name only the other globals of its module, or add {name!r} if that is intended."
             )
-
-
-def locate_unnamed(named: dict[str, Description], modules: Iterable[str]) -> dict[Path, int]:
-    """Return the addresses of the objects that other names in these modules lead to, if a setting has their class.
-
-    A setting may be one of them, as after ``PLAN = FREE``. A worker must not overwrite `FREE` when `PLAN` changes.
-    """
-    settings = [each for module in named.values() for each in module.walk() if each.address]
-    kinds = {each.kind for each in settings}
-    visited = {each.address for each in settings}
-    addresses: dict[Path, int] = {}
-    pending = deque[tuple[Path, object]](((name,), sys.modules.get(name)) for name in modules)
-    while pending:
-        path, owner = pending.popleft()
-        excluded = (named[path[0]].parts or {}) if len(path) == 1 and path[0] in named else {}
-        for key, value in _read_members(owner).items():
-            kind = type(value)
-            if kind in ATOMS or type(key) not in ATOMS or key in excluded or issubclass(kind, ModuleType):
-                continue
-            if not issubclass(kind, DEFINITIONS) and name_kind(value) in kinds:
-                addresses[*path, key] = id(value)
-            if len(path) < _DEPTH_MAX and id(value) not in visited:
-                visited.add(id(value))
-                pending.append(((*path, key), value))
-    return addresses
-
-
-def pair_unnamed(addresses: Mapping[Path, int], object_pairs: ObjectPairs) -> None:
-    """Pair each address of `locate_unnamed` with the object that this process has in its place."""
-    places: dict[int, tuple[object, set[int]]] = {}
-    members: dict[int, dict[Any, Any]] = {}
-    for (module, *keys), address in addresses.items():
-        value: object = sys.modules.get(module)
-        for key in keys:
-            if id(value) not in members:
-                members[id(value)] = _read_members(value)
-            value = members[id(value)].get(key)
-        if type(value) not in ATOMS:
-            places.setdefault(id(value), (value, set()))[1].add(address)
-    for own, candidates in places.values():
-        object_pairs.taken.add(id(own))
-        if len(candidates) == 1:  # otherwise the program has rebound one of the object's names
-            object_pairs.pair(candidates.pop(), own)
-
-
-def _read_members(owner: Any) -> dict[Any, Any]:
-    """Return what a module, a container or one of the program's objects holds. This runs none of their code."""
-    kind = type(owner)
-    if kind in (list, tuple):
-        return dict(enumerate(owner[:_LENGTH_MAX]))
-    if issubclass(kind, dict):
-        return dict(itertools.islice(dict.items(owner), _LENGTH_MAX))
-    if kind is FunctionType:
-        defaults: dict[Any, Any] = dict(enumerate(owner.__defaults__ or ()))
-        return read_parts(owner) | defaults | (owner.__kwdefaults__ or {})
-    is_searched = kind in (ModuleType, SimpleNamespace) or is_user_code(
-        owner if issubclass(kind, type) else kind
-    )
-    return read_parts(owner) if is_searched else {}

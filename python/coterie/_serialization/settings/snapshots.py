@@ -5,19 +5,23 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
 from coterie._serialization.namespaces import WorkerNamespace
 from coterie._serialization.settings.descriptions import Cache, Describer, Description, Scope, name_kind
+from coterie._serialization.settings.identities import (
+    Identities,
+    LinkingDescriber,
+    find_constants,
+    locate_unnamed,
+)
 from coterie._serialization.settings.libraries import ACCESSORS, is_django_ready
-from coterie._serialization.settings.merging import Path
 from coterie._serialization.settings.named import (
     describe_named,
     find_empty_names,
     find_named_variables,
     find_unnamed_generators,
-    locate_unnamed,
 )
 
 #: The most that is sent of a library's settings, or of a variable that the source changes by name.
@@ -40,8 +44,8 @@ class Snapshot(NamedTuple):
     libraries: dict[str, dict[str, Description]]
     environment: dict[str, str]
     is_django_ready: bool
-    #: See `locate_unnamed`.
-    unnamed: Mapping[Path, int] = {}
+    #: How a worker finds the constants that named settings hold.
+    unnamed: Identities | None = None
     #: The program's modules, but the script.
     own_modules: frozenset[str] = frozenset()
     #: The `Analysis` of the automatic mode.
@@ -70,6 +74,7 @@ class Recorder:
         self._own_modules: list[str] = []
         # The last snapshot of named settings.
         self._named: Snapshot | None = None
+        self._constants: dict[int, object] = {}
 
     def take_snapshot(self) -> Snapshot:
         """Describe the settings as they are now."""
@@ -89,22 +94,42 @@ class Recorder:
         scope = Scope(
             frozenset(name.partition(".")[0] for name in variables if not is_excluded(name)), is_named=True
         )
-        describer = Describer(scope, self._main or WorkerNamespace(), self._cache)
-        modules = {
-            name: describe_module(name, describe_named(name, each, describer))
-            for name, each in variables.items()
-        }
-        self._cache = describer.cache
         earlier = self._named
-        if earlier and (earlier.modules, earlier.own_modules) == (modules, snapshot.own_modules):
-            unnamed = earlier.unnamed
-            notices = earlier.notices
-        else:
-            scripts = ["__main__"] if self._main is not None else []
-            unnamed = locate_unnamed(modules, dict.fromkeys([*scripts, *self._own_modules, *modules]))
-            notices = *find_empty_names(self._names), *find_unnamed_generators(self._names, variables, scope)
-        self._named = snapshot._replace(scope=scope, modules=modules, unnamed=unnamed, notices=notices)
+        is_comparable = earlier and earlier.own_modules == snapshot.own_modules
+        if earlier and is_comparable and self._describe(variables, scope)[0].modules == earlier.modules:
+            return snapshot._replace(
+                scope=scope, modules=earlier.modules, unnamed=earlier.unnamed, notices=earlier.notices
+            )
+        scripts = ["__main__"] if self._main is not None else []
+        searched = dict.fromkeys([*self._own_modules, *variables, *scripts])
+        self._constants = find_constants(searched)
+        identities, settings = self._describe(variables, scope)
+        identities.addresses.update(locate_unnamed(identities.modules, settings, searched))
+        notices = *find_empty_names(self._names), *find_unnamed_generators(self._names, variables, scope)
+        self._named = snapshot._replace(
+            scope=scope, modules=identities.modules, unnamed=identities, notices=notices
+        )
         return self._named
+
+    def _describe(
+        self, variables: dict[str, dict[str, Any]], scope: Scope
+    ) -> tuple[Identities, list[Description]]:
+        """Describe the named globals. Also return the descriptions of all objects that they hold."""
+        describer = LinkingDescriber(scope, self._main or WorkerNamespace(), self._cache, self._constants)
+        settings = []
+        modules = {}
+        for module, values in variables.items():
+            parts = {name: describer.describe(value) for name, value in values.items()}
+            modules[module] = describe_module(module, parts)
+        for module, values in variables.items():
+            for name, value in values.items():
+                settings += (each for each in describe_named(module, name, value, describer) if each.address)
+        self._cache = describer.cache
+        pickles = describer.pickles
+        linked = describer.collect_linked()
+        # A change of a linked object is a change of the settings.
+        modules = {name: each._replace(digest=(linked, pickles)) for name, each in modules.items()}
+        return Identities(modules, {}, linked, pickles, {}), settings
 
     def _find_own_modules(self) -> list[str]:
         """Return the program's modules but the script. Each comes after those that it imports."""

@@ -275,3 +275,49 @@ def test_an_unknown_name_is_refused(call, name):
 def test_forked_workers_take_no_names(call):
     with pytest.raises(coterie.ConfigError, match="inherit all settings"):
         call(settings=["json"], fork=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("names", ["ENABLED MODE NESTED QUEUE QUOTE GRAPH", ""], ids=["globals", "module"])
+def test_a_named_value_holds_the_workers_own_constants(runner, tmp_path, names):
+    look = """
+import plans, shop
+def look():
+    import late
+    from shop import ENABLED, PAID
+    zone, registered, tiered, tier, missing, (marker,) = plans.NESTED[PAID]
+    return [
+        ENABLED is plans.ENABLED == {plans.FREE, PAID}, PAID.price == 10, PAID.group is ENABLED,
+        plans.MODE[0] is plans.ON, zone is plans.NORTH, zone.plan is PAID, registered is plans.REGISTRY[1500],
+        tiered is plans.BY_TIER[tier], missing is dataclasses.MISSING, marker is late.MARKER,
+        plans.QUEUE[0] is plans.FREE, plans.FREE.price == 0, plans.QUOTE.total == 5, plans.QUOTE.rates is plans.RATES,
+        all(node.links[0] is plans.GRAPH[node.price - 1] for node in plans.GRAPH),
+    ]
+"""
+    main = f"""
+        import late
+        shop.ENABLED.add(plans.PAID)
+        plans.PAID.price, plans.PAID.group = 10, plans.ENABLED
+        plans.CURRENT = plans.PAID
+        plans.MODE = (plans.ON,)
+        held = plans.NORTH, plans.REGISTRY[1500], plans.BY_TIER[plans.Tier.HIGH], plans.Tier.HIGH, dataclasses.MISSING
+        plans.NESTED = {{plans.PAID: (*held, frozenset([late.MARKER]))}}
+        plans.QUEUE.append(plans.FREE)
+        plans.RATES["a"] = 5
+        plans.QUOTE = plans.Quote(plans.RATES)
+        plans.GRAPH = [plans.Plan(number) for number in range(500)]
+        for node in plans.GRAPH: node.links = [plans.GRAPH[node.price - 1]]
+        print(run(settings=["plans." + name for name in {names!r}.split()] or ["plans"]))
+    """
+    plans = read_program(__file__, "named_plans.py")
+    modules = {"plans": plans, "late": "MARKER = object()", "shop": "from plans import ENABLED, PAID"}
+    outputs = run_program(tmp_path, runner, look, main, **modules)
+    assert outputs == (f"{[True] * 15}\n", "")
+
+
+@pytest.mark.slow
+def test_a_change_of_a_held_constant_reaches_the_next_call(runner, tmp_path):
+    look = "import plans\ndef look(): return [each.price for each in plans.ENABLED if each is plans.FREE]"
+    main = "for plans.FREE.price in (1, 2): print(run(settings=['plans.ENABLED']))"
+    plans = read_program(__file__, "named_plans.py")
+    assert run_program(tmp_path, runner, look, main, plans=plans) == ("[1]\n[2]\n", "")
