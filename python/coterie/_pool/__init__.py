@@ -7,7 +7,9 @@
 - `lazy.py`, `submitter.py`, `read_ahead.py`: the results of a lazy map; its input; how far it runs ahead.
 - `reductions.py`, `functions.py`, `failures.py`, `side_effects.py`, `copies.py`: pickling of data and exceptions.
   `coterie._serialization` decides how code is sent.
+- `mapped_files.py`: memory maps, which travel as their files.
 - `chunks.py`, `whole_chunks.py`: items that share objects; results that do.
+- `repeated_draws.py`: chunks that would repeat each other's random numbers.
 - `starters/`, `template.py`, `worker.py`: starting workers, and the workers' main function.
 - `forks.py`: whether this process can be forked; `starters/choice.py` acts on the answer.
 - `relay.py`, `seeds.py`, `limits.py`, `cpus.py`: output, random numbers and numeric threads of tasks; the number of CPUs.

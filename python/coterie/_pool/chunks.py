@@ -153,6 +153,22 @@ def is_constant(function: object, main: WorkerNamespace) -> bool:
     )
 
 
+def closure_generators(function: object, main: WorkerNamespace) -> list[object]:
+    """Return the random generators in the closures and defaults of the functions that a callable sends by value."""
+
+    def parts_of(thing: object) -> Iterable[object]:
+        return () if type(thing) is FunctionType and is_importable(thing, main) else held(thing)
+
+    functions = [each for each in walk([function], parts_of) if type(each) is FunctionType]
+    if not (parts := [part for each in functions for part in parts_of(each)]):
+        return []
+    from coterie._serialization.fingerprints import (
+        is_generator,  # only functions that are sent by value need it
+    )
+
+    return list(filter(is_generator, walk(parts, parts_of)))
+
+
 def _is_value(thing: object) -> bool:
     return isinstance(thing, (type, ModuleType, enum.Enum)) or is_value(cast("type", type(thing)))
 

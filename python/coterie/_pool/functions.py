@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Literal, cast
 
 from coterie._base.borrowed import stdlib
 from coterie._coterie import PoolCore, PoolEncoder, pool_decode
+from coterie._pool import mapped_files
 from coterie._pool.copies import SharedCopies, load
 from coterie._pool.failures import tblib_reducers
 from coterie._pool.reductions import Rules, is_value
@@ -68,9 +69,10 @@ def dump_by_value(
     return file.getvalue()
 
 
-def dump_reusable(thing: object, main: WorkerNamespace) -> bytes:
+def dump_reusable(thing: object, main: WorkerNamespace, *, maps_files: bool = False) -> bytes:
     """Pickle an object by value, to be loaded any number of times. Raise `SideEffectError` if that is impossible."""
-    return dump_by_value(thing, main, reducers=refusing_reducers())
+    arrays = mapped_files.array_reducers(mapped_files.reduce_array) if maps_files else {}
+    return dump_by_value(thing, main, reducers=arrays | refusing_reducers())
 
 
 def _cloudpickler(
@@ -137,6 +139,9 @@ class Dumper:
     Large buffers are taken out of the pickle, so that they are copied only once; with `copies`, an array
     that is sent repeatedly is copied once for all calls. Arrays arrive writable, even if they are read-only
     here. Only the results of `Pool.share` stay read-only, because all processes share their memory.
+
+    `copies` is given for workers on this machine. They also get memory maps as files: see `mapped_files`. Results hold
+    copies instead, because the program or the next task may overwrite the file.
     """
 
     def __init__(
@@ -149,7 +154,7 @@ class Dumper:
         self._is_shared = is_shared
         self.copies = copies
         self.descriptors = SentDescriptors()
-        by_value = functools.partial(dump_reusable, main=main)
+        by_value = functools.partial(dump_reusable, main=main, maps_files=copies is not None)
         #: The rules by which the core encodes items and results. It calls this object for those that need pickle.
         self.rules = Rules(main, by_value, self._reduce_array, self._reduce_view, self._take)
         #: Rules for looking at the parts of an object. They put nothing into shared memory.
@@ -293,7 +298,7 @@ class Dumper:
         def take(_: object) -> bool:
             return False
 
-        reducers = refusing_reducers()
+        reducers = mapped_files.array_reducers(_reduce_to_objects) | refusing_reducers()
         make: Callable[[], pickle.Pickler]
         for make in (
             lambda: _Pickler(file, take, reducers),
@@ -310,17 +315,27 @@ class Dumper:
             return {address: part for address, (_, part) in pickler.memo.copy().items() if _is_mutable(part)}
         return {}
 
-    def parted(self, thing: object) -> tuple[memoryview, list[memoryview]]:
-        """Return the pickle of `thing`, and all buffers that can be taken out of it."""
+    def parted(self, thing: object) -> tuple[memoryview, list[memoryview], bool]:
+        """Return the pickle of `thing`, all buffers that can be taken out of it, and whether it refers to mapped files."""
         left_out = LeftOut(lambda view: view.nbytes > 0)
+        has_files = False
+
+        def reduce(array: Array) -> Reduced:
+            nonlocal has_files
+            numpy = sys.modules["numpy"]
+            mapped = mapped_files.backing_map(array) if type(array) is numpy.memmap else None
+            reduced = None if mapped is None else mapped_files.reduce_to_file(array, mapped)
+            has_files |= reduced is not None
+            return reduced or _reduce_whole(numpy.asarray(array))
+
         with Transfer(self.descriptors) as transferring:
-            return dump_by_name(thing, left_out, self._reducers(_reduce_whole) | transferring), left_out.views
+            pickled = dump_by_name(thing, left_out, self._reducers(reduce) | transferring)
+        return pickled, left_out.views, has_files
 
     def _reducers(self, reduce_array: Callable[[Array], Reduced]) -> Reducers:
         """Return the reducers for a pickler. The one for NumPy arrays is included once NumPy is loaded."""
         reducers: Reducers = {memoryview: self._reduce_view}
-        if (array := getattr(sys.modules.get("numpy"), "ndarray", None)) is not None:
-            reducers[array] = reduce_array
+        reducers |= mapped_files.array_reducers(reduce_array)
         return {kind: reduce for kind, reduce in reducers.items() if kind not in stdlib.REDUCERS}
 
     def _share_array(self, array: Array) -> Reduced:
@@ -328,6 +343,17 @@ class Dumper:
         return self._reduce_array(array, at_once=True)
 
     def _reduce_array(self, array: Array, *, at_once: bool = False) -> Reduced:
+        if array.base is not None and self.copies is not None:
+            mapped = mapped_files.backing_map(array)
+            if mapped is not None:
+                return mapped_files.reduce_mapped(
+                    array, mapped, functools.partial(self._reduce_copy, at_once)
+                )
+        return self._reduce_copy(at_once, array)
+
+    def _reduce_copy(self, at_once: bool, array: Array) -> Reduced:  # noqa: PLR0911 - one for each kind of array
+        if type(array).__name__ == "memmap":
+            return array.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
         dtype = array.dtype
         flags = array.flags
         has_buffer = not dtype.hasobject and not _has_dates(dtype)

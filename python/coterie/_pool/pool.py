@@ -128,8 +128,9 @@ class Pool(multiprocessing.pool.Pool):
     `initargs`.
 
     **Notebooks.** Calls from earlier cells finish on the old workers. To notice that a global has changed, the pool
-    compares 64 KiB of its value (a map also 8 MiB of its arrays) and a sample of the rest. It warns if it cannot send
-    a changed global, or must keep its workers because a fork has become unsafe.
+    compares 64 KiB of its value (a map also 8 MiB of its arrays) and a sample of the rest. A task that uses a changed
+    global which cannot be sent fails with `ConfigError`. If a fork has become unsafe, the pool keeps its workers and
+    warns; it raises `ConfigError` if they would miss a reloaded module or a new working directory.
 
     **Clusters.** `name` labels the tasks on the dashboard. With `seed`, a worker runs one task at a time. The globals
     that the initializer assigns belong to this pool, but a module's object that it modifies is shared with other
@@ -140,6 +141,7 @@ class Pool(multiprocessing.pool.Pool):
     - When an item fails, the other items of its chunk still run, and iterators yield their results.
     - Each result is pickled when its item ends, so it has its own copy of a mutable object that several refer to.
       For a large object that is far slower, and the pool logs a warning: see `whole_chunks`.
+    - An ``np.memmap`` or a view of it arrives read-only, and maps the same file. Parts below 32 KiB are copied.
     - A call may overtake the items that an `imap` has not read yet, and calls whose arguments wait for memory.
     - A forked worker that replaces another is a copy of the program as it was when the pool started.
     - Workers inherit ``np.random.set_state`` only if ``np.random.seed`` was called before.
@@ -420,7 +422,7 @@ class Pool(multiprocessing.pool.Pool):
             A read-only copy of `thing`; a memoryview for bytes. Wherever this object appears in a task of
             this pool, in an argument or among the objects that a function refers to, the worker reads the
             same memory and nothing is copied. The memory is freed once no object refers to it any more, here
-            and in the workers.
+            and in the workers. An ``np.memmap`` is not copied: the result maps the same file.
 
         Raises
         ------
@@ -447,8 +449,8 @@ class Pool(multiprocessing.pool.Pool):
         if isinstance(thing, (bytes, bytearray, memoryview)):
             # Cast to plain bytes, because the shared memory does not preserve a view's format or shape.
             return runtime.backend.shared_copy(memoryview(thing).cast("B"))
-        body, views = runtime.host.dumps.parted(thing)
-        if not views:
+        body, views, has_files = runtime.host.dumps.parted(thing)
+        if not views and not has_files:
             raise TypeError(
                 f"there is no buffer in this {type(thing).__name__} to share; pass bytes, an array, or an object that contains arrays"
             )

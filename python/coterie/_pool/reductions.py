@@ -126,7 +126,7 @@ class Rules:
         if kind is memoryview:
             return self._reduce_view
         if kind.__module__ == "numpy":
-            if kind.__name__ == "ndarray":
+            if kind.__name__ in ("ndarray", "memmap"):
                 return self._reduce_array
             if to_python := _NUMPY_NUMBERS.get(kind.__name__.rstrip("123468")):
                 return lambda number: (kind, (to_python(number),))

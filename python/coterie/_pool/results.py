@@ -247,6 +247,8 @@ class MapResult(AsyncResult[list[R]]):
     """The results of a map."""
 
     _map: Map
+    # Kept until the map ends, because its function may own a directory: see `repeated_draws`.
+    _chunks: Chunks | None = None
     _bar: Bar | None = None
     _count = 0
     _chunksize = 1
@@ -319,6 +321,7 @@ class MapResult(AsyncResult[list[R]]):
         # Take results in any order, because each one has its own slot in the result list.
         job = runtime.core.open_map(chunksize, False, is_observed, is_together)
         self._job = job
+        self._chunks = chunks
         items = items if isinstance(items, Sized) else list(items)
         self._is_list = isinstance(items, (list, tuple, range))
         self._bar = new_bar(runtime.progress, self._count, runtime.name)
@@ -341,6 +344,7 @@ class MapResult(AsyncResult[list[R]]):
                 return None
         outcome = self._map.results()
         del self._map
+        self._chunks = None
         self._drop()
         if outcome is None:
             # The pool was terminated before the map finished.

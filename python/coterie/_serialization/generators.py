@@ -77,12 +77,12 @@ class Draws:
         self._is_complete = is_complete
         for generator, stream in self._inherited:
             self.watch(generator, stream)
-        self._states |= {id(each): _digest(each) for each in _global_generators()}
+        self._states |= {id(each): digest(each) for each in global_generators()}
 
     def watch_initialized(self, generators: Iterable[object]) -> None:
         """Watch those generators that the initializer has seeded or created."""
-        for generator in (*generators, *_global_generators()):
-            if (state := _digest(generator)) != self._states.get(id(generator)):
+        for generator in (*generators, *global_generators()):
+            if (state := digest(generator)) != self._states.get(id(generator)):
                 self.watch(generator, state)
 
     def watch_received(self, generator: object, stream: Stream) -> None:
@@ -95,43 +95,45 @@ class Draws:
         is_old = isinstance(stream, bytes) or stream < self._first_new
         if stream in self._used or (is_old and not self._is_complete):
             # The seed depends on the state, so a notebook that runs from the top gives the same numbers each time.
-            _reseed(generator, hashlib.blake2b(_digest(generator) + repr(self._salt).encode()).digest())
-        self._states[id(generator)] = state = _digest(generator)
+            _reseed(generator, hashlib.blake2b(digest(generator) + repr(self._salt).encode()).digest())
+        self._states[id(generator)] = state = digest(generator)
         self._watched.append((generator, stream, state))
 
     def streams(self) -> list[Stream]:
         """Return the streams that this worker has drawn from."""
-        return [stream for generator, stream, state in self._watched if _digest(generator) != state]
+        return [stream for generator, stream, state in self._watched if digest(generator) != state]
 
 
 def _inherited_streams(generators: Iterable[object]) -> list[tuple[object, Stream]]:
     """Return the streams of generators that workers are about to inherit, and that of NumPy's global one."""
     inherited = {id(each): each for each in generators}
     # Python reseeds its global generator in every forked process, and a worker reseeds NumPy's if it has no seed.
-    for each in _global_generators():
+    for each in global_generators():
         inherited.pop(id(each), None)
-        if not isinstance(each, random.Random) and _bits(each)._seed_seq is None:  # noqa: SLF001 - `seed` resets it
+        if not isinstance(each, random.Random) and bit_generator(each)._seed_seq is None:  # noqa: SLF001 - `seed` resets it
             inherited[id(each)] = each
     return [(each, stream_of(each)) for each in inherited.values()]
 
 
-def _global_generators() -> list[Any]:
+def global_generators() -> list[Any]:
+    """Return the generators behind the functions of `random` and `numpy.random`."""
     numpy = sys.modules.get("numpy.random")
     return [random.random.__self__, *([] if numpy is None else [numpy.rand.__self__])]  # type: ignore[attr-defined]
 
 
-def _bits(generator: Any) -> Any:
+def bit_generator(generator: Any) -> Any:
     """Return the bit generator of a NumPy generator."""
     return getattr(generator, "bit_generator", None) or generator._bit_generator  # noqa: SLF001 - `RandomState` has no public way
 
 
-def _digest(generator: Any) -> bytes:
+def digest(generator: Any) -> bytes:
+    """Return a digest of a generator's state."""
     state: object
     if isinstance(generator, random.Random):
         state = generator.getstate()
     else:
         # `Generator.spawn` draws no number, and only counts its children.
-        bits = _bits(generator)
+        bits = bit_generator(generator)
         state = bits.state, getattr(bits._seed_seq, "n_children_spawned", 0)  # noqa: SLF001 - older NumPy has no public way
     return hashlib.blake2b(pickle.dumps(state), digest_size=16).digest()
 
@@ -140,7 +142,7 @@ def _reseed(generator: Any, seed: bytes) -> None:
     if isinstance(generator, random.Random):
         generator.seed(seed)
         return
-    bits = _bits(generator)
+    bits = bit_generator(generator)
     if hasattr(generator, "set_state"):
         generator.set_state(type(bits)(int.from_bytes(seed)).state)  # which also drops a cached normal number
     else:
@@ -151,7 +153,7 @@ def _twister_state(generator: Any) -> tuple[int, ...] | None:
     """Return the words and the position of a Mersenne Twister that can be seeded in place; None for other generators."""
     if isinstance(generator, random.Random):
         return tuple(generator.getstate()[1])
-    state = _bits(generator).state
+    state = bit_generator(generator).state
     if not hasattr(generator, "seed") or state["bit_generator"] != "MT19937":
         return None
     return (*state["state"]["key"].tolist(), state["state"]["pos"])
@@ -162,7 +164,10 @@ def _set_twister_state(generator: Any, state: tuple[int, ...]) -> None:
         version, _, normal = generator.getstate()
         generator.setstate((version, state, normal))
     else:
-        _bits(generator).state = {"bit_generator": "MT19937", "state": {"key": state[:-1], "pos": state[-1]}}
+        bit_generator(generator).state = {
+            "bit_generator": "MT19937",
+            "state": {"key": state[:-1], "pos": state[-1]},
+        }
 
 
 def _follows(state: tuple[int, ...], earlier: tuple[int, ...]) -> bool:

@@ -108,18 +108,41 @@ def test_a_sweep_reaches_the_methods_of_a_generators_items(tmp_path: Path) -> No
     assert run_cells(tmp_path, define, "pool = coterie.Pool(1)", sweep, "assert seen == [1, 2, 3]") == ""
 
 
-def test_a_change_that_cannot_be_sent_warns(tmp_path: Path) -> None:
-    definitions = "def name(): return log.name\npool = coterie.Pool(1)"
-    sweep = "for path in 'ab':\n  with open(path, 'a+') as log: pool.apply(name)"
-    assert "RuntimeWarning: Tasks do not see the new value of 'log'" in run_cells(
-        tmp_path, definitions, sweep
-    )
+def test_a_change_that_cannot_be_sent_fails_only_the_tasks_that_use_it(tmp_path: Path) -> None:
+    definitions = "def name(uses): return uses and log.name\npool = coterie.Pool(1)"
+    sweep = """
+pool.apply(int)
+with open("a", "a+") as log:
+    assert pool.apply(name, (False,)) is False
+    error = pool.submit(name, True).exception()
+assert isinstance(error, coterie.exceptions.ConfigError) and "'log' has changed" in str(error), error
+"""
+    assert run_cells(tmp_path, definitions, sweep) == ""
 
 
-def test_a_sweep_of_an_environment_variable_warns(tmp_path: Path) -> None:
-    definitions = "def rate(): return os.environ['RATE']\npool = coterie.Pool(1)"
-    sweep = "for os.environ['RATE'] in '12': pool.apply(rate)"
-    assert "the new value of the environment variable RATE" in run_cells(tmp_path, definitions, sweep)
+def test_a_sweep_of_memory_maps_reaches_the_tasks(tmp_path: Path) -> None:
+    definitions = "def first(): return band[0], band.flags.writeable\npool = coterie.Pool(1)"
+    sweep = """
+pool.apply(int)
+for value in 1, 2:
+    band = np.memmap(f"band{value}", "i8", "w+", shape=1)
+    band[0] = value
+    assert pool.apply(first) == (value, False)
+"""
+    assert run_cells(tmp_path, definitions, sweep) == ""
+
+
+def test_a_sweep_of_an_environment_variable_reaches_the_tasks(tmp_path: Path) -> None:
+    definitions = "pool = coterie.Pool(1, lambda: os.environ.update(DEVICE='own'))"
+    sweep = """
+seen = []
+for os.environ["RATE"] in "123":
+    seen += pool.map(os.getenv, ["RATE", "DEVICE"])
+    os.environ["DEVICE"] = "notebook"
+del os.environ["RATE"]
+assert [*seen, pool.apply(os.getenv, ("RATE",))] == ["1", "own", "2", "own", "3", "own", None], seen
+"""
+    assert run_cells(tmp_path, definitions, sweep) == ""
 
 
 def test_spawned_workers_see_a_modules_settings_and_lose_no_write(tmp_path: Path) -> None:
@@ -218,6 +241,27 @@ pool = coterie.Pool(1)
     warnings = run_cells(tmp_path, definitions, "first = pool.apply(fill)", OBSTACLE, again)
     assert warnings.count("RuntimeWarning: The pool keeps the workers of an earlier cell") == 1
     assert "a planted obstacle" in warnings
+
+
+@pytest.mark.parametrize(
+    ("change", "missed"),
+    [
+        ("os.chdir('..')", "working directory"),
+        ("import importlib; importlib.reload(string)", "reload of string"),
+    ],
+)
+def test_a_pool_that_can_no_longer_fork_refuses_a_change_that_its_workers_would_miss(
+    change: str, missed: str, tmp_path: Path
+) -> None:
+    call = f"""
+try:
+    pool.apply(int)
+except coterie.exceptions.ConfigError as error:
+    assert {missed!r} in str(error)
+else:
+    raise AssertionError("the call ran")
+"""
+    assert run_cells(tmp_path, "pool = coterie.Pool(1)", OBSTACLE, change, call) == ""
 
 
 @pytest.mark.parametrize(

@@ -94,10 +94,15 @@ if sys.platform == "win32":
 
 def maps_deleted_file(address: int) -> bool:
     """Return whether Linux lists the file that is mapped at `address` as deleted."""
+    return (mapped_path(address) or "").endswith(" (deleted)")
+
+
+def mapped_path(address: int) -> str | None:
+    """Return the current path of the file that is mapped at `address`, as Linux lists it; None on other systems."""
     if sys.platform == "linux":
         with contextlib.suppress(OSError), open("/proc/self/maps", "rb") as maps:  # noqa: PTH123 - pathlib loads slowly
             for line in maps:
                 start, end = line.partition(b" ")[0].split(b"-")
                 if int(start, 16) <= address < int(end, 16):
-                    return line.endswith(b" (deleted)\n")
-    return False
+                    return os.fsdecode(line.split(maxsplit=5)[-1].removesuffix(b"\n"))
+    return None

@@ -11,7 +11,7 @@ from coterie._base.system.threads import status as thread_status
 from coterie._coterie import PoolCore, PoolFunction
 from coterie._pool import forks
 from coterie._pool.backends import Backend, LocalBackend, pack_arguments
-from coterie._pool.chunks import Chunks, EncodedFunction, is_constant
+from coterie._pool.chunks import Chunks, EncodedFunction, closure_generators, is_constant
 from coterie._pool.functions import CallStyle, Function, dump_by_name
 from coterie._pool.host import Host
 from coterie._pool.options import PoolOptions
@@ -142,6 +142,11 @@ class ProcessBackend(LocalBackend):
         else:
             encoded = EncodedFunction(func, dumper)
             if encoded.definition is None or not is_constant(func, dumper.main):
+                if generators := closure_generators(func, dumper.main):
+                    from coterie._pool.repeated_draws import WatchedFunction  # seldom needed
+
+                    func = WatchedFunction(func, generators)
+                    encoded = EncodedFunction(func, dumper)
                 # The function's state must not carry over from one chunk to the next. Without a definition, each chunk
                 # brings its own, and the map's is never loaded.
                 chunks = Chunks(dumper, define, func, style, max(size, 1), encoded)

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import os
+import sys
 import threading
 import time
+from types import ModuleType
 from typing import TYPE_CHECKING
 
 from coterie._base import kernels
@@ -15,6 +18,7 @@ from coterie._pool.relay import Relay
 from coterie._pool.starters import Starter
 from coterie._pool.starters.templates import ForkedTemplate
 from coterie._serialization.generators import Draws
+from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
     from coterie._pool.runtime import Runtime
@@ -33,6 +37,8 @@ class CellWorkers:
         self.snapshot = Snapshot()
         self.draws = None if options.keep_workers else Draws(self.snapshot.generators(), self.generation)
         self._are_kept = options.keep_workers
+        self._directory = _identify_directory()
+        self._specs = _module_specs()
         # The cell whose calls the workers take. None until they start, or if they are never replaced.
         self._cell: object | None = None
         if previous is not None:
@@ -56,9 +62,20 @@ class CellWorkers:
 
     def keep(self, obstacle: str) -> None:
         """Let the running cell use these workers, because `obstacle` prevents a fork of new ones."""
+        specs = _module_specs()
+        missed = [
+            f"the reload of {name}" for name, spec in self._specs.items() if specs.get(name, spec) is not spec
+        ]
+        if _identify_directory() != self._directory:
+            missed.append("the new working directory")
+        if missed:
+            raise ConfigError(
+                f"The pool's workers would miss {' and '.join(missed)}, and it cannot fork new ones, because this process "
+                f"now has {obstacle}. Create a new pool"
+            )
         warn_caller(
             f"The pool keeps the workers of an earlier cell, because this process now has {obstacle}. They see your "
-            "current functions and globals, but not reloaded modules, library settings or a new working directory. "
+            "current functions and globals, but not the settings that you have changed in libraries since. "
             "Create a new pool for those, or pass keep_workers=True to do without them."
         )
         self._cell = kernels.cell()
@@ -68,6 +85,21 @@ class CellWorkers:
         """Let `replaced` finish its calls in the background, while `successor` takes the new ones."""
         arguments = (replaced, successor.earlier, successor.host.relay)
         threading.Thread(target=_retire, args=arguments, name="coterie-retire", daemon=True).start()
+
+
+def _identify_directory() -> tuple[int, int]:
+    """Return the device and the inode of the working directory. Unlike its path, these exist after it is deleted."""
+    status = os.stat(os.curdir)  # noqa: PTH116 - pathlib loads slowly
+    return status.st_dev, status.st_ino
+
+
+def _module_specs() -> dict[str, object]:
+    """Return the spec of each module, which a reload replaces."""
+    return {
+        name: vars(each).get("__spec__")
+        for name, each in sys.modules.copy().items()
+        if type(each) is ModuleType
+    }
 
 
 def _retire(replaced: Runtime, earlier: list[Runtime], relay: Relay) -> None:

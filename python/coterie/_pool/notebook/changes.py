@@ -14,17 +14,18 @@ import sys
 from collections.abc import Iterable, Iterator
 from importlib import import_module
 from types import CodeType, FunctionType, ModuleType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 from coterie._base.inspection.bytecode import operand_names
 from coterie._base.inspection.origins import is_user_code
-from coterie._base.warning import warn_caller
 from coterie._pool.functions import Function, dump_reusable
 from coterie._pool.side_effects import SideEffectError
 from coterie._serialization import introspection
 from coterie._serialization.fingerprints import ATOMS, Contents, Fingerprint, is_generator
 from coterie._serialization.initialized import record, sent_generator
 from coterie._serialization.namespaces import WorkerNamespace
+from coterie._serialization.reducing import Call
+from coterie.exceptions import ConfigError
 
 _MISSING = object()
 _serial_numbers = itertools.count()
@@ -46,6 +47,8 @@ class _Variable(NamedTuple):
 # the function has no state, so that it can spread the items of a chunk.
 # A value whose pickle can be loaded only once is in a list instead, and is pickled with each chunk.
 _Change = tuple[str, str, str, int, bytes | list[object]]
+# An environment variable's name, the value with which the workers started, and its current value.
+_EnvironmentChange = tuple[str, str | None, str | None]
 
 
 class Snapshot:
@@ -58,8 +61,8 @@ class Snapshot:
         # Comparing the private dict behind `os.environ` is many times faster than comparing the mapping.
         self._environment_data = dict(vars(os.environ).get("_data", {}))
         self._fingerprints: dict[_Variable, Fingerprint] = {}
-        # The last change of each variable, which is None if the value cannot be sent.
-        self._sent: dict[_Variable, tuple[Fingerprint, _Change | None]] = {}
+        # The last change of each variable.
+        self._sent: dict[_Variable, tuple[Fingerprint, _Change]] = {}
         self._generators: list[object] = []
         # The functions, classes and modules that the workers have.
         self._inherited = {
@@ -117,7 +120,7 @@ class Snapshot:
             # The map's items are not all known, so include each class that has a method which the code may call.
             reached += introspection.walk(self._classes_used_by(reached), parts)
         if vars(os.environ).get("_data") != self._environment_data:
-            self._warn_of_environment(reached)
+            function = functools.partial(_call_with_environment, self._compare_environment(), function)
         if not changed:
             return function
         # Variables that tasks assign are the worker's own state.
@@ -125,8 +128,7 @@ class Snapshot:
             if isinstance(each, FunctionType):
                 for name in operand_names(each.__code__, "STORE_GLOBAL"):
                     changed.pop(_Variable(introspection.module_name(each.__globals__), "", name), None)
-        changes = (self._change(variable, value, is_map=is_map) for variable, value in changed.items())
-        sent = tuple(filter(None, changes))
+        sent = tuple(self._change(variable, value, is_map=is_map) for variable, value in changed.items())
         return functools.partial(_call_with_changes, sent, function) if sent else function
 
     def _classes_used_by(self, reached: list[object]) -> list[object]:
@@ -160,21 +162,10 @@ class Snapshot:
             if (is_inherited or variable.module != "__main__") and self._can_replace(variable, value):
                 changed[variable] = value
 
-    def _warn_of_environment(self, reached: list[object]) -> None:
-        """Warn if one of the functions names an environment variable that has changed."""
-        constants = (
-            text for each in reached if isinstance(each, FunctionType) for text in each.__code__.co_consts
-        )
-        for name in constants:
-            if (
-                isinstance(name, str)
-                and name.isidentifier()
-                and os.environ.get(name) != self._environment.get(name)
-            ):
-                warn_caller(
-                    f"Tasks do not see the new value of the environment variable {name}: it has changed since the "
-                    "workers started. Pass the value as an argument."
-                )
+    def _compare_environment(self) -> tuple[_EnvironmentChange, ...]:
+        """Return the environment variables that have changed."""
+        names = {name for name, _ in os.environ.items() ^ self._environment.items()}
+        return tuple((name, self._environment.get(name), os.environ.get(name)) for name in sorted(names))
 
     def _can_replace(self, variable: _Variable, value: object) -> bool:
         """Return whether a variable that the workers may lack, or have with another value, is sent to them."""
@@ -183,28 +174,26 @@ class Snapshot:
         # Of a module that the snapshot lacks, it is not known what has changed.
         return id(sys.modules.get(variable.module)) in self._inherited
 
-    def _change(self, variable: _Variable, value: object, *, is_map: bool) -> _Change | None:
-        """Pickle a variable's new value; warn and return None if that is impossible."""
+    def _change(self, variable: _Variable, value: object, *, is_map: bool) -> _Change:
+        """Pickle a variable's new value, or an `_Unsent` if that is impossible."""
         if variable in self._sent and self._sent[variable][0].matches(value, is_thorough=is_map):
             return self._sent[variable][1]
         fingerprint = Fingerprint(value)
-        change: _Change | None = None
-        reason = "a copy would lose what tasks write to its file or shared memory"
-        if not (fingerprint.contents.shared_arrays or fingerprint.contents.has_file):
+        reason = "a copy would lose what tasks write to its file" if fingerprint.contents.has_file else None
+        pickled: bytes | list[object] = [value]
+        if reason is None:
             try:
                 sent = sent_generator(value) if is_generator(value) else value
-                change = (*variable, next(_serial_numbers), dump_reusable(sent, self._main))
+                pickled = dump_reusable(sent, self._main, maps_files=True)
             except SideEffectError:
-                change = (*variable, next(_serial_numbers), [value])
+                pass
             except Exception as error:  # noqa: BLE001 - whatever a user's class raises
                 reason = str(error)
-        if change is None:
-            warn_caller(
-                f"Tasks do not see the new value of {str(variable)!r}: it has changed since the workers started, and "
-                f"cannot be sent to them ({reason}). Set it before the workers start, or create it in the function."
-            )
+        if reason is not None:
+            pickled = pickle.dumps(Call(_Unsent, str(variable), reason))
+        change = (*variable, next(_serial_numbers), pickled)
         # A newer function is pickled together with its globals, which may change too.
-        if change is None or all(id(each) in self._inherited for each in fingerprint.contents.code):
+        if reason is not None or all(id(each) in self._inherited for each in fingerprint.contents.code):
             self._sent[variable] = fingerprint, change
         return change
 
@@ -277,6 +266,43 @@ def _methods(kind: type) -> Iterator[object]:
 
 # In a worker: the serial number and the value of the last change of each variable.
 _received: dict[tuple[str, str, str], tuple[int, object]] = {}
+
+
+class _Unsent:
+    """Stands for a variable's new value that cannot be sent. Only a task that really uses it fails."""
+
+    def __init__(self, variable: str, reason: str) -> None:
+        self._message = (
+            f"{variable!r} has changed since the workers started, and cannot be sent to them ({reason}). Set it in an "
+            "earlier cell or before the pool is created, or create it in the function"
+        )
+
+    def _refuse(self, *_: object, **__: object) -> NoReturn:
+        raise ConfigError(object.__getattribute__(self, "_message"))
+
+    __getattribute__ = __call__ = __enter__ = __exit__ = __bool__ = __eq__ = __hash__ = __repr__ = _refuse
+    __getitem__ = __setitem__ = __iter__ = __next__ = __len__ = _refuse
+
+
+def _call_with_environment(
+    changes: tuple[_EnvironmentChange, ...], function: Function, /, *args: object, **kwargs: object
+) -> object:
+    """Call a function in a worker, with the changed environment variables that the worker has not set itself."""
+    applied = [(name, old, new) for name, old, new in changes if os.environ.get(name) == old]
+    try:
+        for name, _, new in applied:
+            _set_environment(name, new)
+        return function(*args, **kwargs)
+    finally:
+        for name, old, _ in applied:
+            _set_environment(name, old)
+
+
+def _set_environment(name: str, value: str | None) -> None:
+    if value is None:
+        os.environ.pop(name, None)
+    else:
+        os.environ[name] = value
 
 
 def _call_with_changes(
