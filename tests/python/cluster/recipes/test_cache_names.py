@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import functools
 import operator
 import pickle
+import sqlite3
 import threading
 import time
 from collections.abc import Iterator
@@ -76,6 +78,12 @@ class Scaled:
         return self.factor * self.__wrapped__(article)
 
 
+class SlottedShop:
+    __slots__ = ("lock", "number")
+    __init__ = LockedShop.__init__
+    count = Shop.count
+
+
 def closure(value, get=lambda value: value):
     def count(_article):
         return get(value)
@@ -104,6 +112,7 @@ PAIRS = {
     "built-in methods": ({"tea": 3}.get, {"tea": 100}.get),
     "unpicklable instances": (LockedShop(3).count, LockedShop(100).count),
     "private and nested attributes": (PrivateShop(3).count, PrivateShop(100).count),
+    "slots": (SlottedShop(3).count, SlottedShop(100).count),
     "callable objects": (Shop(3), Shop(100)),
 }
 
@@ -115,6 +124,40 @@ def test_each_function_gets_and_keeps_its_own_result(client: Client, kind: str) 
     revision = client.status().revision
     assert (first("tea"), second("tea")) == (3, 100)
     assert client.status().revision == revision
+
+
+def test_functions_that_differ_only_in_a_connection_keep_their_own_results(client: Client, caplog) -> None:
+    def version(database):
+        calls.append("version")
+        return database.execute("PRAGMA user_version").fetchone()[0]
+
+    for number in 3, 100, 7:
+        with contextlib.closing(sqlite3.connect(":memory:")) as database:
+            database.execute(f"PRAGMA user_version = {number}")
+            cached = client.cached("version", ttl=600)(functools.partial(version, database))
+            assert (cached(), cached()) == (number, number)
+    assert len(calls) == 3
+    assert caplog.text.count("sqlite3.Connection") == 1
+
+
+def test_functions_that_differ_only_in_a_shared_object_keep_their_own_results(client: Client) -> None:
+    shops = client.object("first", lambda: {"tea": 3}), client.object("second", lambda: {"tea": 100})
+    assert [client.cached("shop", ttl=600)(shop.get)("tea") for shop in shops] == [3, 100]
+
+
+def test_locks_the_client_and_decorators_of_libraries_do_not_prevent_sharing(client: Client) -> None:
+    def decorate():
+        lock, kv = threading.Lock(), client.kv
+
+        @client.cached("shop", ttl=600)
+        @contextlib.contextmanager(lambda: (yield))()
+        def count(article):
+            with lock:
+                return price(article) + kv.count(article)
+
+        return count
+
+    assert (decorate()("tea"), decorate()("tea"), calls) == (3, 3, ["price"])
 
 
 def test_values_that_are_assigned_after_the_decorator_count(client: Client) -> None:

@@ -6,10 +6,11 @@ import copy
 import dataclasses
 import json
 import pickle
-from collections import Counter, OrderedDict, defaultdict, deque
+from collections import Counter, OrderedDict, UserDict, defaultdict, deque
 from types import SimpleNamespace
 from typing import ClassVar, NamedTuple
 
+import numpy as np
 import pydantic
 import pytest
 import yaml
@@ -47,6 +48,10 @@ class Stack(list):
         super().append(item)
 
 
+class Settings(UserDict):
+    pass
+
+
 class Money:
     def __init__(self, cents):
         self.cents = cents
@@ -73,6 +78,34 @@ class Plugin:
 
     def __init_subclass__(cls):
         Plugin.known.append(cls)
+
+
+class Invoice:
+    _total = _notes = _text = _paid = None
+
+    @property
+    def total(self):
+        if self._total is None:
+            self._total = 3
+        return self._total
+
+    @total.setter
+    def total(self, total):
+        self._total = total
+
+    @property
+    def notes(self):
+        if self._notes is None:
+            self._notes = []
+        return self._notes
+
+    @reads
+    def text(self):
+        self._text = self._text or "tea"
+        return self._text
+
+    def pay(self):
+        self._paid = True
 
 
 class Shop:
@@ -207,6 +240,7 @@ def test_each_way_to_a_stored_list_is_read_only(share, factory, read):
     ("factory", "read"),
     [
         (lambda: {"a": [[1]]}, "shared['a'].copy()[0]"),
+        (lambda: {"a": Settings(b=[1])}, "shared['a'].copy()['b']"),
         (lambda: {"a": [1]}, "shared.popitem()[1]"),
         (lambda: {"a": [1]}, "shared['a'] + [2]"),
         (lambda: [1], "shared[:]"),
@@ -247,6 +281,28 @@ def test_instances_keep_their_operators_and_make_plain_ones(share):
     assert (type(shared["money"] + 1), {shared["money"]}) == (Money, {Money(3)})
     shared["order"] = dataclasses.replace(shared["order"], state="paid")
     assert shared["order"] == Order([1], "paid")
+
+
+@pytest.mark.parametrize("change", ["value.pay()", "value.total = 4", "value.notes.append('late')"])
+def test_only_properties_and_marked_methods_may_fill_a_cache(share, change):
+    value = share(lambda: {"key": Invoice()})["key"]
+    assert (value.total, value.text(), value.notes) == (3, "tea", [])
+    with pytest.raises(TypeError, match="read-only"):
+        exec(change, {"value": value})
+
+
+def test_an_array_that_was_read_refuses_changes(share, connect):
+    shared = share(dict)
+    for array in shared.setdefault("a", np.zeros(2)), shared["a"], shared["a"][:1]:
+        with pytest.raises(ValueError, match="read-only"):
+            array[0] = 1
+    shared["b"] = shared["a"]
+    shared["a"] = shared["a"] + 1
+    for array in shared["a"].copy(), copy.copy(shared["a"]), shared.pop("b"):
+        array[0] = 2
+    other = connect().object("other", lambda: shared["a"])
+    other.fill(3)
+    assert (shared["a"].tolist(), other.tolist()) == ([1, 1], [3, 3])
 
 
 def test_a_read_keeps_cycles_and_registers_no_subclass(share):

@@ -184,8 +184,10 @@ class _Cache(Cache[BaseClient]):
             # would otherwise last through any outage. The next read then shows whether the cluster is reachable.
             if lock.acquire(timeout=0 if has_old else context.timeout):
                 try:
-                    values = {entry.key.decode(): entry.value for entry in context.kv.range(call.base)}
-                    has_label = call.choose_key(
+                    if call.key != call.base:  # avoid reading the results of all other functions
+                        call.choose_key(context.kv.get(call.base))
+                    values = {entry.key.decode(): entry.value for entry in context.kv.range(call.key)}
+                    has_label = call.key != call.base or call.choose_key(
                         values.get(call.base), values.get(call.base + results.COMPUTING)
                     )
                     # The previous holder of the lock may have stored a result meanwhile.

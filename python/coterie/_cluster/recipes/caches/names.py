@@ -5,19 +5,32 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
+import logging
+import secrets
 import sys
+import threading
 import weakref
+from abc import ABC
 from collections.abc import Callable
 from pathlib import Path
-from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType
-from typing import Any
+from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from typing import Any, Generic
 
 from coterie._base.inspection.origins import is_user_code
+from coterie._cluster.recipes.objects.attributes import attributes_of
 from coterie._cluster.recipes.pickling.pickles import digest_of
 
 _SCRIPTS = ("__main__", "__mp_main__")
 # How deep closures and unpicklable values are taken apart.
 _DEPTH_MAX = 50
+# The modules of locks and thread pools, which hold no data.
+_CONCURRENCY = (
+    "_thread",
+    "asyncio.locks",
+    "concurrent.futures.thread",
+    "multiprocessing.synchronize",
+    "threading",
+)
 
 
 class _Value:
@@ -40,11 +53,11 @@ _identities = weakref.WeakValueDictionary[int, "Identity"]()
 class Identity:
     """A cached function's module and qualified name, and the values that are bound to it."""
 
-    def __init__(self, prefix: str, function: object, client: object, tag: str = "") -> None:
+    def __init__(self, prefix: str, function: object, client: Any, tag: str = "") -> None:
         self.prefix = prefix
         self._values = list[_Value]()
         self._function = function
-        self._client_id = id(client)
+        self._client_ids = [id(client), id(client.kv)]
         self._tag = tag
         _identities[id(self)] = self
 
@@ -54,7 +67,7 @@ class Identity:
 
         Its first use fixes it. The decorator runs too early, because a constructor may set attributes after it.
         """
-        self._tag = self._tag or digest_of(self._describe(self._function, [self._client_id]))[:16]
+        self._tag = self._tag or digest_of(self._describe(self._function, self._client_ids))[:16]
         return self._tag
 
     def is_alone(self) -> bool:
@@ -77,7 +90,12 @@ class Identity:
         elif kind is FunctionType:
             # All lambdas of a scope have one name.
             code = _code_of(value.__code__) if value.__code__.co_name == "<lambda>" else None
-            description = _name_of(value), code, [*map(describe, _bound_values(value))]
+            bound_values = _bound_values(value)
+            if callable(wrapped) and not is_user_code(
+                value
+            ):  # of a library's decorator, only the settings count
+                bound_values = [wrapped, *filter(digest_of, bound_values)]
+            description = _name_of(value), code, [*map(describe, bound_values)]
         elif kind is MethodType:
             description = describe(value.__func__), describe(value.__self__)
         elif kind is BuiltinMethodType:
@@ -94,19 +112,30 @@ class Identity:
         return description
 
 
-def _describe_parts(value: Any, describe: Callable[[object], object]) -> list[object]:
-    """Describe the elements or the attributes of a value that cannot be pickled as a whole."""
-    with contextlib.suppress(Exception):  # it has no attributes, or is a proxy without a target
-        if isinstance(value, list | tuple):
-            return [*map(describe, value)]
-        if isinstance(value, dict):
-            return [*map(describe, [*value.keys(), *value.values()])]
-        attributes = [*vars(value).items()]
-        if is_user_code(type(value)):
-            return [(name, describe(part)) for name, part in attributes]
-        # The private and nested state of a library's object, such as a pool of connections, differs between processes.
-        return [digest_of(item) for item in attributes if not item[0].startswith("_")]
-    return []
+def _describe_parts(value: Any, describe: Callable[[object], object]) -> object:
+    """Describe a value that cannot be pickled as a whole. An opaque one, such as a connection, equals only itself."""
+    kind = type(value)
+    if kind.__module__ in _CONCURRENCY and kind is not threading.local:
+        return None
+    if issubclass(kind, list | tuple):
+        return [*map(describe, value)]
+    if issubclass(kind, dict):
+        return [*map(describe, [*value.keys(), *value.values()])]
+    if kind is SimpleNamespace or all(
+        is_user_code(base) or base in (ABC, Generic) for base in kind.__mro__[:-1]
+    ):
+        return [(name, describe(part)) for name, part in attributes_of(value).items()]
+    _warn_once(".".join(_name_of(kind)))
+    return secrets.token_hex()
+
+
+@functools.cache
+def _warn_once(kind: str) -> None:
+    logging.getLogger("coterie.client").warning(
+        "a cached function is bound to a %s, which cannot be compared, so other processes do not share its results: "
+        "if they do not depend on that value, pass it as an argument named in ignore",
+        kind,
+    )
 
 
 def _bound_values(function: Any) -> list[object]:

@@ -46,10 +46,11 @@ class SharedObject(Proxy):
     Notes
     -----
     Results
-        Results are copies. Their containers and instances of your classes are read-only, except for those that the
+        Results are copies. Their containers, arrays and instances of your classes are read-only, except for those that the
         object does not hold: the results of ``copy`` and ``pop``, slices, unions and the like, and new values from
-        changing methods. Nothing detects changes to other copies, such as NumPy arrays or instances of classes with
-        a metaclass or ``__init_subclass__``, or changes by `heapq`. A function works on a copy, too.
+        changing methods. Properties and methods marked with `reads` may still set attributes as a
+        cache. Nothing detects changes to other copies, such as data frames or instances of classes with a metaclass
+        or ``__init_subclass__``, or changes by `heapq`. A function works on a copy, too.
         A bound method in an attribute or a property raises `ConfigError` if it changes that copy. A generator runs to
         its end within the call, and you get an iterator over its items, or only its exception.
     Arguments

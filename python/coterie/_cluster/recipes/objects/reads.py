@@ -40,6 +40,16 @@ class ReadCache:
 
     def read(self, name: str, args: Arguments, named: Keywords) -> object:
         """Return the result of a read-only method, or an attribute."""
+        state = self._replica.state
+        if (
+            name in ("__getitem__", "get")
+            and type(state) is dict
+            and not named
+            and len(args) in (1, 2)
+            and args[0] in state
+        ):
+            copier = self.items.copiers.get(args[0])
+            return copier() if copier else self.read_item(args[0])
         value = self._replica.read(name, args, named)
         # Cache only stored attributes, because the results of methods and properties may depend on the time.
         is_stored = isinstance(class_attribute(self._replica.kind, name), MemberDescriptorType | None)

@@ -9,10 +9,10 @@ import copy
 import functools
 import sys
 from abc import ABCMeta
-from collections import Counter, OrderedDict, defaultdict, deque
+from collections import Counter, OrderedDict, UserDict, defaultdict, deque
 from collections.abc import Callable, Iterable
 from enum import Enum
-from types import SimpleNamespace
+from types import CodeType, SimpleNamespace
 from typing import Any, Final, Generic, NoReturn
 
 from coterie._base.inspection.origins import is_user_code
@@ -27,12 +27,19 @@ _CHANGES: Final = """
     intersection_update move_to_end pop popitem popleft remove resize reverse rotate setdefault sort subtract
     symmetric_difference_update update
 """
+_CONVERSIONS: Final = ("__hash__", "__repr__", "__str__")
 _IN_PLACE: Final = "add sub mul truediv floordiv mod pow matmul and or xor lshift rshift"
 
 
-def is_read_only(value: object) -> bool:
-    """Return whether a value is an instance of a `read_only_class`."""
+def is_read_only(value: Any) -> bool:
+    """Return whether a value is an instance of a `read_only_class`, or an array that cannot be written."""
+    if _is_array(type(value)):
+        return not value.flags.writeable
     return hasattr(type(value), "_coterie_read_only")
+
+
+def _is_array(kind: type) -> bool:
+    return kind.__name__ == "ndarray" and kind.__module__ == "numpy"
 
 
 def read_only_copy(value: object) -> Any:
@@ -52,6 +59,9 @@ def _sealed(value: Any, copies: set[int], done: dict[int, object]) -> Any:
     if kind is tuple or (isinstance(value, tuple) and hasattr(kind, "_fields")):
         return tuple.__new__(kind, map(seal, value))
     if not _is_guarded(kind):
+        return value
+    if _is_array(kind):
+        value.flags.writeable = False
         return value
     result: Any = kind.__new__(read_only_class(kind)) if kind in _BUILT_IN else value
     done[id(value)] = result
@@ -92,14 +102,14 @@ def parts_of(root: object) -> tuple[list[Any], Counter[int]]:
     parts: list[Any] = [root]
     references = Counter[int]()
     for part in parts:  # this loop also visits the parts that it appends
-        inner = [*_attributes(part).values()]
+        inner = [] if type(part) in (dict, list, tuple) else [*_attributes(part).values()]
         if isinstance(part, dict):
             inner += dict.values(part)
-        elif isinstance(part, list | tuple | deque):
+        elif isinstance(part, (list, tuple, deque)):
             inner += part
-        for each in inner:
-            kind: type = type(each)
-            if isinstance(each, tuple) or _is_guarded(kind):
+        kinds = {kind for kind in {*map(type, inner)} if issubclass(kind, tuple) or _is_guarded(kind)}
+        for each in inner if kinds else ():
+            if type(each) in kinds:
                 references[id(each)] += 1
                 if references[id(each)] == 1:
                     parts.append(each)
@@ -121,7 +131,7 @@ def is_aliased(result: tuple[object, ...], arguments: Iterable[int]) -> bool:
 @functools.cache
 def _is_guarded(kind: type) -> bool:
     """Return whether a class holds plain data. Other classes of libraries may change themselves when they are read."""
-    if issubclass(kind, (*_CONTAINERS, SimpleNamespace)):
+    if issubclass(kind, (*_CONTAINERS, SimpleNamespace)) or _is_array(kind):
         return True
     if issubclass(kind, (type, Enum, BaseException, tuple, frozenset, str, bytes, int, float)):
         return False
@@ -156,7 +166,7 @@ def read_only_class(kind: Any) -> Any:
         "__class__": property(lambda _: kind),
         "__copy__": _plain,
         "__reduce_ex__": _reduce,
-        "__setattr__": _refuse,
+        "__setattr__": _fill_cache,
         "__delattr__": _refuse,
     }
     # In ``shared[key] += [x]``, the operator's result is stored, so it may work on a copy.
@@ -171,6 +181,8 @@ def read_only_class(kind: Any) -> Any:
     elif kind.__eq__ is not object.__eq__ and not _is_record(kind):
         names.append("__eq__")  # it may compare ``type(self)``
         members["__hash__"] = kind.__hash__
+    if getattr(kind, "copy", None) is UserDict.copy:  # it sets an attribute of the original
+        members["copy"] = _plain
     if kind in (set, SimpleNamespace):  # their subclasses print differently
         members["__repr__"] = _on_copies(repr)
     if issubclass(kind, defaultdict):
@@ -185,8 +197,26 @@ def read_only_class(kind: Any) -> Any:
 def _refuse(value: object, *_args: object, **_named: object) -> NoReturn:
     raise TypeError(
         f"this {type(value).__name__} comes from a shared object and is read-only, because a change to it would not be "
-        "stored: make a copy with copy.copy(value), change it, and store it; or change it in a method of the shared object"
+        "stored: make a copy with copy.copy(value), change it, and store it; or change it in a method of the shared object. "
+        "A method that only sets an attribute as a cache can be marked with @reads"
     )
+
+
+def _fill_cache(value: object, name: str, part: object) -> None:
+    """Set an attribute if the caller is a method that only reads, and so may fill a cache. Refuse other callers."""
+    kind = value.__class__
+    caller = sys._getframe(1).f_code  # noqa: SLF001 - documented
+    if not any(_is_reader(vars(base).get(caller.co_name), caller) for base in kind.__mro__):
+        _refuse(value)
+    # An empty container is there to be changed later, and that change would be lost.
+    kind.__setattr__(value, name, read_only_copy(part) if type(part) in _BUILT_IN and not part else part)
+
+
+def _is_reader(member: object, code: CodeType) -> bool:
+    """Return whether `code` is that of a property's getter, of a conversion, or of a method marked with `reads`."""
+    function = member.fget if isinstance(member, property) else member
+    reads = function is not member or hasattr(member, "_coterie_reads") or code.co_name in _CONVERSIONS
+    return reads and getattr(function, "__code__", None) is code
 
 
 def _plain(value: object) -> object:
