@@ -1,5 +1,6 @@
 """A memory map travels to a pool's workers as its file, and arrives read-only."""
 
+import multiprocessing
 import os
 import sys
 import tempfile
@@ -113,6 +114,15 @@ def test_a_result_is_a_writable_copy(pool, tmp_path):
     results = pool.apply(lambda each: (each, np.asarray(each), each[1]), (table,))
     table.fill(0)
     assert [(each.max(), each.flags.writeable) for each in results] == [(19_999, True)] * 2 + [(199, True)]
+
+
+def test_a_spawned_workers_initializer_gets_the_file(tmp_path):
+    def check(table, plain):
+        os.environ["SEEN"] = f"{table.filename} {table.flags.writeable} {plain.flags.writeable}"
+
+    arguments = (make_table(tmp_path / "table"), np.zeros(3))
+    with Pool(1, check, arguments, context=multiprocessing.get_context("spawn")) as pool:
+        assert pool.apply(os.getenv, ("SEEN",)) == f"{tmp_path / 'table'} False True"
 
 
 def test_a_cluster_gets_a_copy(tmp_path):

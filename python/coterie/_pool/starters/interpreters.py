@@ -26,6 +26,7 @@ from coterie._base.system.workers import (
     share,
 )
 from coterie._pool.functions import dump_by_value
+from coterie._pool.mapped_files import array_reducers, reduce_array
 from coterie._pool.relay import Relay
 from coterie._pool.starters import FRESH, Starter, unguarded
 from coterie._pool.starters.spawned import Candidate, receive
@@ -34,6 +35,7 @@ from coterie._pool.template import Plan
 from coterie._pool.worker import WorkerSetup
 from coterie._serialization import imported
 from coterie._serialization.imported import Definitions, ImportedNamespace, Origin
+from coterie._serialization.namespaces import WorkerNamespace
 
 # Seconds between two checks whether the workers have died while they imported the script.
 _INTERVAL = 0.05
@@ -130,7 +132,7 @@ class ByContext(Starter):
         if (call := self.setup.initializer_call()) is None:
             return []
         if not self.is_asking():
-            return [({}, dump_by_value(call, self.main))]
+            return [({}, _dump_initializer(call, self.main))]
         needed: Definitions = {}
 
         def assume(name: str, origin: Origin) -> bool:
@@ -138,11 +140,11 @@ class ByContext(Starter):
                 needed[name] = origin
             return True
 
-        pickles = [(needed, dump_by_value(call, ImportedNamespace(assume)))]
+        pickles = [(needed, _dump_initializer(call, ImportedNamespace(assume)))]
         if needed:
             # A function that uses a lock cannot be sent by value, but the worker may well have it.
             with contextlib.suppress(Exception):
-                pickles.append(({}, dump_by_value(call, ImportedNamespace(imported.is_unconditional))))
+                pickles.append(({}, _dump_initializer(call, ImportedNamespace(imported.is_unconditional))))
         return pickles
 
     def reap(self, worker: int) -> int | None:
@@ -235,6 +237,11 @@ class FreshTemplate(Template):
         with stdlib.lending_descriptors() as lent:
             plan.setup = self._plan.setup.without_initializer()
             if (call := self._plan.setup.initializer_call()) is not None:
-                plan.setup.pickled_call = dump_by_value(call, self.main)
+                plan.setup.pickled_call = _dump_initializer(call, self.main)
             surroundings = (preparation, tracker, self._interpreter.environment, self._interpreter.modules)
             return pickle.dumps(surroundings) + pickle.dumps(plan), [tracker, *lent]
+
+
+def _dump_initializer(call: object, main: WorkerNamespace) -> bytes:
+    """Pickle an initializer and its arguments. Memory maps travel as their files, as they do with tasks."""
+    return dump_by_value(call, main, reducers=array_reducers(reduce_array))
