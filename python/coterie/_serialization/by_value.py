@@ -132,7 +132,6 @@ class Pickler(pickler.Pickler):
                 name: each for name, each in reduced[2][1]["__globals__"].items() if name not in assigned
             }
             if readers := conflicts.find_readers(thing, copies, self._sent | self._known, self._main):
-                self._main.may_report_conflicts = True
                 set_state = functools.partial(conflicts.set_state_and_compare, set_state, readers)
         return _make_function, arguments, *reduced[2:5], set_state
 

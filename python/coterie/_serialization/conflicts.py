@@ -1,4 +1,4 @@
-"""Warns of a task that would see two values of one global.
+"""Refuses a task that would see two values of one global.
 
 A function that is sent by value carries copies of its globals, while the functions that it calls by name read the
 worker's own. The sender lists the globals that both kinds read, and the worker compares the two values.
@@ -19,6 +19,7 @@ from coterie._serialization.initialized import record
 from coterie._serialization.introspection import Namespace, attribute, module_name, walk, wrapped
 from coterie._serialization.namespaces import WorkerNamespace
 from coterie._serialization.reducing import Call
+from coterie.exceptions import ConfigError
 
 # How many parts of a value, or elements of an array, are compared.
 _PARTS_MAX = 256
@@ -57,22 +58,20 @@ def _is_sent_by_name(function: FunctionType, main: WorkerNamespace) -> bool:
 def set_state_and_compare(
     set_state: Callable[..., None], readers: dict[str, str], function: FunctionType, state: object
 ) -> None:
-    """Finish unpickling a function, and warn of each global in `readers` that has another value in this worker."""
+    """Finish unpickling a function, and raise `ConfigError` if a global in `readers` has another value in this worker."""
     set_state(function, state)
-    warn = record().warn
     copies = function.__globals__
     module = module_name(copies)
-    if warn is None or module not in sys.modules:
+    if not record().is_worker or module not in sys.modules:
         return
     own = vars(sys.modules[module])
     _, initialized = record().namespaces.get(module, ({}, set()))
-    for name in readers.keys() & own.keys() - initialized:
+    for name in sorted(readers.keys() & own.keys() - initialized):
         if _differ(copies[name], own[name]):
-            warn(
-                f"{module}.{name}",
-                f"A task sees two values of the global {name!r}: {function.__qualname__} has a copy of the program's "
+            raise ConfigError(
+                f"a task would see two values of the global {name!r}: {function.__qualname__} has a copy of the program's "
                 f"current value, but {readers[name]} reads the worker's own. Pass the value as an argument, or set it "
-                "in the initializer of a pool.",
+                "in the initializer of a pool."
             )
 
 

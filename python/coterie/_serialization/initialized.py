@@ -36,8 +36,6 @@ class Record:
         # Unpickles a random generator. A worker reuses the same object as long as the sender's generator is unchanged.
         cache = functools.lru_cache(64 if is_worker else 0)
         self.generator = cache(lambda _address, data: pickle.loads(data))
-        # Shows the program a warning about a global, once for each.
-        self.warn: Callable[[str, str], None] | None = None
         # In a notebook's worker: the generators that tasks may draw from.
         self.draws: Draws | None = None
 

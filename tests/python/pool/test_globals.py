@@ -39,26 +39,22 @@ def test_each_kind_of_function_sees_the_value_in_the_table(row):
 
 
 @pytest.mark.parametrize("method", start_methods("fork", "spawn"))
-def test_a_task_that_sees_two_values_of_a_global_keeps_its_result_and_warns_once(method):
+def test_a_task_that_would_see_two_values_of_a_global_is_refused(method):
     outcomes = json.loads(output_of(PROGRAMS / "two_values.py", method))
-    named = {
-        task: [message.split("'")[1] for message in messages] for task, (_, messages) in outcomes.items()
+    assert {task: each.split("'")[1] if type(each) is str else each for task, each in outcomes.items()} == {
+        "unchanged": [4, 1],
+        "initialized": ["by the worker", 1],
+        "only by value": [2, 1],
+        "rebound": "RATE",
+        "again": "RATE",
+        "item": "LIMITS",
+        "attribute": "OPTIONS",
+        "method": "FACTOR",
+        "module": "SETTING",
+        "afterwards": 1,
     }
-    assert named == {
-        "unchanged": [],
-        "initialized": [],
-        "only by value": [],
-        "rebound": ["RATE"],
-        "again": [],
-        "item": ["LIMITS"],
-        "attribute": ["OPTIONS"],
-        "method": ["FACTOR"],
-        "module": ["SETTING"],
-    }
-    result, [message] = outcomes["rebound"]
-    assert result == [2, 1]
-    assert "read_all" in message
-    assert "as an argument" in message
+    assert "read_all" in outcomes["rebound"]
+    assert "as an argument" in outcomes["rebound"]
 
 
 def test_a_plain_pool_imports_nothing_for_notebooks_clusters_or_threads():

@@ -105,6 +105,11 @@ ACCESSORS = {
         lambda module: {"locale": module.setlocale(module.LC_ALL)},
         lambda module, values: module.setlocale(module.LC_ALL, values["locale"]),
     ),
+    # Setting `prec` also sets `dps`, and all that mpmath derives from them.
+    "mpmath": Accessor(
+        lambda module: {name: getattr(module.mp, name) for name in ("prec", "pretty", "trap_complex")},
+        lambda module, values: _set_attributes(module.mp, values),
+    ),
     "numpy": Accessor(lambda module: module.geterr(), lambda module, values: module.seterr(**values)),
     "pandas": Accessor(
         _read_pandas, lambda module, values: [module.set_option(*it) for it in values.items()]

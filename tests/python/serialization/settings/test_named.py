@@ -321,3 +321,11 @@ def test_a_change_of_a_held_constant_reaches_the_next_call(runner, tmp_path):
     main = "for plans.FREE.price in (1, 2): print(run(settings=['plans.ENABLED']))"
     plans = read_program(__file__, "named_plans.py")
     assert run_program(tmp_path, runner, look, main, plans=plans) == ("[1]\n[2]\n", "")
+
+
+@pytest.mark.slow
+@pytest.mark.requires(package="mpmath")
+def test_mpmaths_precision_arrives_whole(runner, tmp_path):
+    look = "def look():\n from mpmath import mp\n return [mp.dps, str(mp.mpf(1) / 3)]"
+    main = "import mpmath\nfor mpmath.mp.dps in (30, 20): print(run(settings=[]))"
+    assert run_program(tmp_path, runner, look, main) == (f"[30, '0.{'3' * 30}']\n[20, '0.{'3' * 20}']\n", "")

@@ -1,10 +1,9 @@
-"""two_values.py START_METHOD: prints the warnings of tasks that read a global both by value and by name."""
+"""two_values.py START_METHOD: prints the results or errors of tasks that read a global both by value and by name."""
 
 import argparse
 import json
 import multiprocessing
 import sys
-import warnings
 
 import library
 
@@ -51,16 +50,14 @@ if __name__ == "__main__":
         "module": library.make_reader_of_both(),
     }
     outcomes = {}
-    messages = []
-    # The pool's own thread may issue the warning, and on free-threaded Python `catch_warnings` sees only its caller's.
-    warnings.showwarning = lambda message, *_: messages.append(str(message))
-    warnings.simplefilter("always")
     with coterie.Pool(2, initialize) as pool:
         RATE = FACTOR = ONLY_BY_VALUE = LIMITS["low"] = 2
         OPTIONS.is_dry = True
         library.SETTING = "call"
         for name, task in tasks.items():
-            messages.clear()
-            results = pool.map(task, range(8))
-            outcomes[name] = results[0], messages.copy()
+            try:
+                outcomes[name] = pool.map(task, range(8))[0]
+            except coterie.ConfigError as error:
+                outcomes[name] = str(error)
+        outcomes["afterwards"] = pool.apply(read_rate)
     print(json.dumps(outcomes))
