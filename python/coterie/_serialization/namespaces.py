@@ -39,9 +39,8 @@ class WorkerNamespace:
 
     def __init__(self, *, is_pool: bool = False) -> None:
         self.is_pool = is_pool
-        #: Whether workers compare a function's copies of globals with their own, and whether a pickle has asked for that.
+        #: Whether workers compare a function's copies of globals with their own.
         self.checks_conflicts = False
-        self.may_report_conflicts = False
 
     def has(self, thing: FunctionType | type) -> bool:  # noqa: ARG002 - subclasses need it
         """Return whether the receiver finds `thing`, a function or class of ``__main__``, by its name."""

@@ -95,7 +95,7 @@ class ProcessBackend(LocalBackend):
             self.core.populate(self.size)
 
     def catch_up(self) -> None:
-        self._relay.catch_up(always=self.host.starter.main.may_report_conflicts)
+        self._relay.catch_up()
 
     def ignores_ctrl_c(self, job: Job) -> bool:
         """Return whether the initializer or a task has changed the handler of SIGINT."""
