@@ -10,7 +10,7 @@ import pytest
 
 import coterie
 from coterie._cluster.backends.etcd.keys import EtcdKeys
-from coterie._cluster.backends.etcd.server import EtcdServer
+from coterie._cluster.backends.etcd.server import EtcdServer, text_of
 from coterie.client import Client
 from support.waiting import eventually
 
@@ -130,6 +130,41 @@ def test_a_watch_reports_no_locks(client):
         ("put", b"users/ann", None),
         ("delete", b"users/ann", None),
     ]
+
+
+def put_with_own_lease(server, name: str, value: str) -> bytes:
+    """Set a key that ends with its lease, as other programs do, and return the key."""
+    lease = ask(server, "lease/grant", {"TTL": 600})["ID"]
+    key = f"{name}/{int(lease):x}".encode()
+    ask(server, "kv/put", {"key": text_of(key), "value": text_of(value.encode()), "lease": lease})
+    return key
+
+
+@pytest.mark.parametrize("count", [1, 130])
+@pytest.mark.parametrize("in_transaction", [False, True])
+def test_another_programs_services_show_and_its_locks_do_not(client, server, count, in_transaction):
+    kv = client.kv
+    with client.watch("services/") as watch, client.mirror(b"") as mirror:
+        foreign_lock = put_with_own_lease(server, "services/deploy", "")  # as `etcdctl lock` does
+        election = client.election("services/leader")
+        election.campaign("host-1")
+        services = sorted(put_with_own_lease(server, "services/web", "10.0.0.1:80") for _ in range(count))
+        mirror.wait(max(entry.mod_revision for entry in kv.range()))
+        assert kv.items() == [(key, b"10.0.0.1:80") for key in services]
+        assert (list(kv), sorted(mirror), len(kv)) == (services, services, count)
+        assert [(each.key, each.value) for each in kv.range(limit=1, keys_only=True)] == [(services[0], b"")]
+        if in_transaction:
+            assert kv.transaction().delete(prefix="services/").commit().results == [count]
+        else:
+            assert kv.delete(prefix="services/") == count
+        assert foreign_lock in kv
+        assert election.leader().value == b"host-1"
+        kv.delete(foreign_lock)
+        election.resign()
+        kv["services/last"] = ""
+        events = [(each.kind, each.key) for each in itertools.islice(watch, 2 * count + 1)]
+    assert sorted(events[:-1]) == [(kind, key) for kind in ("delete", "put") for key in services]
+    assert events[-1] == ("put", b"services/last")
 
 
 def test_released_locks_leave_no_key_and_no_lease(server):

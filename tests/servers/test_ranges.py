@@ -113,7 +113,7 @@ def test_a_range_around_the_recipes_is_of_one_revision(client):
 
 
 @pytest.mark.parametrize("url", ["redis"], indirect=True)
-def test_a_range_with_a_limit_reads_few_keys_beside_a_writer(client, monkeypatch):
+def test_a_count_and_a_range_with_a_limit_read_few_keys_beside_a_writer(client, monkeypatch):
     client.kv.put_many((f"z{number}", "") for number in range(1000))
     read = RedisKeys.range
     sizes = []
@@ -126,6 +126,7 @@ def test_a_range_with_a_limit_reads_few_keys_beside_a_writer(client, monkeypatch
 
     monkeypatch.setattr(RedisKeys, "range", read_beside_a_writer)
     assert keys(client.kv.range(limit=6)) == OWN[:6]
+    assert len(client.kv) == len(OWN) + 1000
     assert sum(sizes) < 100
 
 

@@ -105,6 +105,11 @@ def around_recipes(start: Key, end: Key | None, is_prefix: bool) -> list[KeySpan
     return [before, KeySpan(_AFTER_RECIPES, high)] if high is None or high > _AFTER_RECIPES else [before]
 
 
+def without_recipes(low: bytes, high: bytes | None) -> list[tuple[bytes, bytes | None]]:
+    """Return the one or two parts of a range whose keys a backend counts."""
+    return [(bytes(span), span.end) for span in around_recipes(low, high, False)] or [(low, high)]
+
+
 def keys_after(last: bytes, bounds: Bounds, *, descending: bool) -> Bounds:
     """Return the bounds of the rest of a range after the key `last` was read."""
     begin, end, is_prefix = bounds

@@ -283,7 +283,8 @@ class KeyValue(Requester[Core]):
     async def count(self, prefix: Key = "", *, timeout: float | None = None) -> int:
         """Return the number of keys that begin with `prefix`."""
         wait = self._wait(timeout)
-        if not (spans := around_recipes(prefix, None, True)):
+        # Backends leave out the recipes themselves, because some cannot count two spans at one revision.
+        if not self._has_members or not (spans := around_recipes(prefix, None, True)):
             return (await self._count((prefix, None, True), None, wait))[0]
         with contextlib.suppress(RequestError):  # as in `range`
             total, revision = await self._count(spans[0].bounds(), None, wait)

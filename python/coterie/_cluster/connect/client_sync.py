@@ -152,7 +152,8 @@ def connect(
     On etcd:
 
     - The key of a lock or an election is its name, a slash and the ID of its lease, and ranges leave it out.
-      So ``etcdctl lock job`` and ``client.lock("job")`` exclude each other, as do a lock and an election of one name.
+      They do show another program's key of that form if it has a value, as in a registry of services.
+      ``etcdctl lock job`` and ``client.lock("job")`` exclude each other, as do a lock and an election of one name.
     - A `ttl` is in whole seconds, and at least 2. Each expiring key has a lease, whose time restarts with each new
       leader. The key can be read until etcd notices the end of that lease.
     - A request can be up to 1.5 MiB, and etcd's ``--max-request-bytes`` can raise that to at most 10 MiB. The write

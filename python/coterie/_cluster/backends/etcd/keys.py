@@ -14,6 +14,7 @@ from coterie._cluster.backends.etcd.lock_keys import (
     gaps,
     is_lock_key,
     key_question,
+    needs_value,
     no_leases,
     no_new_keys,
     spares_locks,
@@ -23,7 +24,7 @@ from coterie._cluster.backends.etcd.watch import EtcdWatch, decode_entry
 from coterie._cluster.backends.keys import Keys, TooLargeError
 from coterie._cluster.backends.records import condition
 from coterie._cluster.client.cores import PRESENT, STEPS_MAX, Compare, PlainStep, RangeReply, TransactionReply
-from coterie._cluster.client.keys import encoded
+from coterie._cluster.client.keys import encoded, without_recipes
 from coterie._cluster.client.values import Entry, Key, RawEntry, Value
 from coterie.exceptions import AuthError, CompactedError
 
@@ -90,10 +91,10 @@ class EtcdKeys(EtcdServer, Keys):
                 return result | {"header": response["header"], "responses": joined}
             for at, (keys, entries) in enumerate(leased.items()):
                 if revision:
-                    changed = response["responses"][at]["response_range"].get("kvs", [])
-                    entries.update((each[0], Entry(*each)) for each in map(decode_entry, changed))
+                    found = [*map(decode_entry, response["responses"][at]["response_range"].get("kvs", []))]
                 else:
-                    entries.update((each.key, each) for each in self._leased(keys, timeout))
+                    found = [*self._leased(keys, timeout)]
+                entries.update((each[0], Entry(*each)) for each in self._completed(found, None, timeout))
             revision = int(response["header"]["revision"])
         raise TooLargeError(f"keys that may be locks keep appearing under the prefix: {_USE_DELETE}")
 
@@ -101,6 +102,24 @@ class EtcdKeys(EtcdServer, Keys):
         """Return the entries of a range that have a lease, without their values."""
         pages = self._pages(keys, None, timeout)
         return [entry for entries, _ in pages for each in entries if (entry := Entry(*each)).lease]
+
+    def _completed(self, entries: list[RawEntry], revision: int | None, timeout: float) -> list[RawEntry]:
+        """Add the values that `is_lock_key` needs to a listing."""
+        reads = [
+            {"request_range": {"key": text_of(entry[0]), "revision": str(revision or 0)}}
+            for entry in entries
+            if needs_value(entry)
+        ]
+        whole: dict[bytes, RawEntry] = {}
+        for at in range(0, len(reads), STEPS_MAX):
+            response = self.request("kv/txn", {"success": reads[at : at + STEPS_MAX]}, timeout)
+            whole |= {entry[0]: entry for found in transaction_reply(response)[1] for entry in found}
+        return [whole.get(entry[0], entry) for entry in entries]
+
+    def _without_locks(self, entries: list[RawEntry], revision: int, timeout: float) -> list[RawEntry]:
+        """Return the entries of a listing that are not those of locks."""
+        completed = self._completed(entries, revision, timeout)
+        return [entry for entry, whole in zip(entries, completed, strict=True) if not is_lock_key(whole)]
 
     def _pages(
         self, keys: Range, revision: int | None, timeout: float
@@ -138,8 +157,8 @@ class EtcdKeys(EtcdServer, Keys):
         while True:
             page = self._page((low, high), revision, timeout, limit=size, keys_only=keys_only, **order)
             entries, more, count, present = page
-            shown = [entry for entry in entries if not (is_sparing and is_lock_key(entry))]
             revision = revision or present
+            shown = self._without_locks(entries, revision, timeout) if is_sparing else entries
             if shown or not more:
                 return shown, more, count, revision
             # Go on, because the caller takes an empty page for the end of the range.
@@ -158,18 +177,23 @@ class EtcdKeys(EtcdServer, Keys):
         """Return the number of keys in a range, and the revision of the read. Keys are listed only if some have leases."""
         if not spares_locks(keys[0]):
             return self._page(keys, revision, timeout, count_only=True)[2:]
+        parts = without_recipes(*keys)
         if revision is None:
-            counting = {"request_range": {**key_question(*keys), "count_only": True}}
-            response = self.request("kv/txn", {"compare": [no_leases(keys)], "success": [counting]}, timeout)
+            counts = [{"request_range": {**key_question(*part), "count_only": True}} for part in parts]
+            response = self.request(
+                "kv/txn", {"compare": [*map(no_leases, parts)], "success": counts}, timeout
+            )
             revision = int(response["header"]["revision"])
             if response.get("succeeded", False):
-                return int(response["responses"][0]["response_range"].get("count", 0)), revision
-        pages = self._pages(keys, revision, timeout)
-        return sum(not is_lock_key(entry) for entries, _ in pages for entry in entries), revision
+                return sum(
+                    int(it["response_range"].get("count", 0)) for it in response["responses"]
+                ), revision
+        pages = (page for part in parts for page in self._pages(part, revision, timeout))
+        return sum(len(self._without_locks(*page, timeout)) for page in pages), revision
 
     def _names(self, low: bytes, high: bytes | None, timeout: float) -> list[bytes]:
         pages = self._pages((low, high), None, timeout)
-        return [entry[0] for entries, _ in pages for entry in entries if not is_lock_key(entry)]
+        return [entry[0] for page in pages for entry in self._without_locks(*page, timeout)]
 
     def _commit(
         self,

@@ -1,11 +1,15 @@
 """How the keys of locks are told from the keys among which they are stored.
 
 As for etcd's own clients, the key of a lock or an election is its name, a slash, and the key's own lease in hexadecimal.
+Many services register keys of that form, too, with their address as the value. So such a key is a lock's only if its
+lease has Coterie's mark, or if it has never had a value, like that of ``etcdctl lock``.
+
 etcd cannot filter a range by that. But a transaction can require that no key of a range has a lease.
 """
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Iterable, Iterator
 
 from coterie._cluster.backends.etcd.server import Json, text_of
@@ -14,6 +18,8 @@ from coterie._cluster.client.values import Entry, RawEntry
 
 #: The keys from a start (inclusive) to an end (exclusive), which is None if the range is unbounded.
 Range = tuple[bytes, bytes | None]
+# The last 32 bits in the id of each lease of Coterie's locks and elections.
+_MARK = 0xC07E_71E5
 
 
 def key_question(low: bytes, high: bytes | None) -> dict[str, str]:
@@ -24,10 +30,26 @@ def key_question(low: bytes, high: bytes | None) -> dict[str, str]:
     return {"key": text_of(low or b"\0"), "range_end": text_of(b"\0" if high is None else high)}
 
 
+def marked_lease() -> int:
+    """Return a random id for the lease of a lock or an election."""
+    return secrets.randbits(31) << 32 | _MARK
+
+
 def is_lock_key(entry: RawEntry) -> bool:
     """Return whether an entry is that of a holder or a waiter."""
-    key, _, _, _, _, lease = entry
-    return bool(lease) and key.endswith(b"/%x" % lease)
+    key, value, _, _, version, lease = entry
+    return (
+        bool(lease) and key.endswith(b"/%x" % lease) and (_is_marked(lease) or (version, value) == (1, b""))
+    )
+
+
+def needs_value(entry: RawEntry) -> bool:
+    """Return whether `is_lock_key` needs the value of an entry that was listed without it."""
+    return is_lock_key(entry) and not _is_marked(entry[5])
+
+
+def _is_marked(lease: int) -> bool:
+    return lease % 2**32 == _MARK
 
 
 def spares_locks(low: bytes) -> bool:

@@ -16,9 +16,9 @@ from coterie._base.system.clocks import now
 from coterie._cluster.backends.claims import Queues, Ticket
 from coterie._cluster.backends.core import next_wait, should_stop
 from coterie._cluster.backends.etcd.expiry import EtcdExpiringKeys
-from coterie._cluster.backends.etcd.lock_keys import Range, gaps, key_question, no_leases
+from coterie._cluster.backends.etcd.lock_keys import Range, gaps, key_question, marked_lease, no_leases
 from coterie._cluster.backends.etcd.server import Json, text_of
-from coterie._cluster.backends.etcd.statuses import LeaseNotFoundError
+from coterie._cluster.backends.etcd.statuses import LeaseExistsError, LeaseNotFoundError
 from coterie._cluster.backends.etcd.watch import decode_entry
 from coterie._cluster.backends.renewals import CLOSE_TIMEOUT, DRIFT, RenewedHold
 from coterie._cluster.client.keys import encoded
@@ -142,7 +142,13 @@ class EtcdCore(EtcdExpiringKeys, Queues):
                 if lease.wanted == wanted and lease.until - asked > lease.ttl / 2:
                     self._free_leases.remove(lease)
                     return lease
-        response = self.request("lease/grant", {"TTL": str(wanted)}, timeout)
+        while True:
+            # The id may be in use by chance, or by an attempt whose response was lost.
+            with contextlib.suppress(LeaseExistsError):
+                response = self.request(
+                    "lease/grant", {"ID": str(marked_lease()), "TTL": str(wanted)}, timeout
+                )
+                break
         granted = float(response["TTL"])
         # The server may grant a longer TTL than was requested. The expiry is counted from when the request was sent,
         # which is no later than when the server starts counting.

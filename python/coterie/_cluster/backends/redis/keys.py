@@ -20,7 +20,7 @@ from coterie._cluster.backends.records import RecordKeys, Revision, check_steps,
 from coterie._cluster.backends.redis.server import BLOCK_MAX, RedisServer
 from coterie._cluster.backends.server import LARGE, NoAnswer
 from coterie._cluster.client.cores import Compare, PlainStep, RangeReply, TransactionReply
-from coterie._cluster.client.keys import encoded
+from coterie._cluster.client.keys import encoded, without_recipes
 from coterie._cluster.client.values import Key, RawEntry
 from coterie.exceptions import QuotaError, RequestError, UnknownOutcomeError
 
@@ -248,6 +248,7 @@ _RANGE = (
     + """
 local low, high, limit, descending, what = unpack(ARGV)
 local count = redis.call('ZLEXCOUNT', names, low, high)
+if ARGV[6] then count = count + redis.call('ZLEXCOUNT', names, ARGV[6], ARGV[7]) end
 local found = {}
 if what ~= 'count' then
     local chosen
@@ -295,7 +296,15 @@ class RedisKeys(RedisServer, RecordKeys):
         start, end, prefix, limit, descending, keys_only, count_only, revision, timeout = question
         self._refuse_history(revision)
         what = "count" if count_only else "keys" if keys_only else "all"
-        arguments = [*_bounds(*key_range(start, end, prefix=prefix)), limit or -1, int(descending), what]
+        keys = key_range(start, end, prefix=prefix)
+        first, *others = without_recipes(*keys) if count_only else [keys]
+        arguments = [
+            *_bounds(*first),
+            limit or -1,
+            int(descending),
+            what,
+            *(_bounds(*others[0]) if others else ()),
+        ]
         listed, count, present = self.ask(lambda limit: self.read(_RANGE, limit, arguments), timeout)
         self._revision = present
         entries = [decode_record(*pair) for pair in zip(listed[::2], listed[1::2], strict=True)]

@@ -32,7 +32,7 @@ from coterie._cluster.backends.records import (
 from coterie._cluster.backends.zookeeper.batch import BYTES_PER_KEY, Batch, Commits, Transaction, check_size
 from coterie._cluster.backends.zookeeper.server import Pending, ZookeeperServer, name_of, node_of
 from coterie._cluster.client.cores import Compare, PlainStep, RangeReply, TransactionReply
-from coterie._cluster.client.keys import encoded
+from coterie._cluster.client.keys import encoded, without_recipes
 from coterie._cluster.client.values import Key, RawEntry
 from coterie.exceptions import CoterieError, RequestError, UnavailableError, UnknownOutcomeError
 
@@ -168,7 +168,11 @@ class ZookeeperKeys(ZookeeperServer, RecordKeys):
                 listed = self._names(low, high, timeout)
                 self._catch_up(snapshot, timeout)
                 names = snapshot.names(listed, low, high)
-                chosen = [] if count_only else sorted(names, reverse=descending)[: limit or None]
+                if count_only:
+                    parts = without_recipes(low, high)
+                    count = sum(is_within(name, *part) for part in parts for name in names)
+                    return [], False, count, snapshot.revision
+                chosen = sorted(names, reverse=descending)[: limit or None]
                 records = dict[bytes, bytes]()
                 for at in range(0, len(chosen), _READ_BATCH):
                     records |= self._records(chosen[at : at + _READ_BATCH], timeout)
