@@ -342,21 +342,17 @@ class Dumper:
         """Reduce an array of a function, which is likely to be called repeatedly. So share it the first time."""
         return self._reduce_array(array, at_once=True)
 
-    def _reduce_array(self, array: Array, *, at_once: bool = False) -> Reduced:
-        if array.base is not None and self.copies is not None:
-            mapped = mapped_files.backing_map(array)
-            if mapped is not None:
-                return mapped_files.reduce_mapped(
-                    array, mapped, functools.partial(self._reduce_copy, at_once)
-                )
-        return self._reduce_copy(at_once, array)
-
-    def _reduce_copy(self, at_once: bool, array: Array) -> Reduced:  # noqa: PLR0911 - one for each kind of array
-        if type(array).__name__ == "memmap":
+    def _reduce_array(self, array: Array, at_once: bool = False, is_copied: bool = False) -> Reduced:  # noqa: PLR0911 - one for each kind of array
+        is_memmap = type(array).__name__ == "memmap"
+        # The base of a view of a memory map has a base itself. Asking that first keeps the rows of an array fast.
+        may_be_mapped = is_memmap or getattr(array.base, "base", None) is not None
+        if may_be_mapped and not is_copied and (reduced := self._reduce_mapped(array, at_once)):
+            return reduced
+        if is_memmap:
             return array.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
         dtype = array.dtype
         flags = array.flags
-        has_buffer = not dtype.hasobject and not _has_dates(dtype)
+        has_buffer = dtype.kind in "biufc" or not (dtype.hasobject or _has_dates(dtype))
         if not flags.forc and _is_permuted(array):
             # Its layout in the receiver depends on NumPy's version and on the protocol, so use multiprocessing's.
             writable = array if flags.writeable else array.copy(order="K")
@@ -372,6 +368,13 @@ class Dumper:
         if self.copies is not None and (shared := self.copies.reduce_array(array, at_once=at_once)):
             return shared
         return _reduce_writable(array) if is_fixed else array.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+
+    def _reduce_mapped(self, array: Array, at_once: bool) -> Reduced | None:
+        if self.copies is None or (mapped := mapped_files.backing_map(array)) is None:
+            return None
+        return mapped_files.reduce_mapped(
+            array, mapped, lambda plain: self._reduce_array(plain, at_once, True)
+        )
 
     def _reduce_view(self, view: memoryview) -> Reduced:
         # Also accept a buffer from the shared memory of another pool, or of an earlier notebook cell's
