@@ -39,6 +39,8 @@ const WORKERS_PER_SLICE: usize = 8;
 const QUEUED_RUNS_MAX: u64 = 4;
 /// How many workers in a row may die while starting. A larger pool may lose each of its workers once.
 const FAILED_STARTS_MAX: usize = 10;
+/// The least time that a worker gets to claim an item, however short `task_timeout` is. A busy machine may be slow to wake it.
+const CLAIM_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// The maximum number of items in one run.
 const RUN_MAX: u64 = 1 << 15;
 
@@ -49,7 +51,7 @@ pub struct PoolSettings {
     pub workers: usize,
     /// How many times an item is retried after its worker dies while running it.
     pub retries: u32,
-    /// How long an item may run; unlimited if not set.
+    /// How long an item may run, and how long a worker may leave its items unclaimed; unlimited if not set.
     pub task_timeout: Option<Duration>,
     /// How many tasks (chunks, for a map) a worker runs before it is replaced; unlimited if not set.
     pub tasks_max: Option<u64>,
@@ -86,7 +88,7 @@ pub trait Lanes {
     /// Takes back items from the end of a worker's queue, and returns how many were taken. `spare` is called
     /// with the number of unclaimed items, and decides how many to take back.
     fn recall(&mut self, worker: usize, spare: impl Fn(u64) -> u64) -> u64;
-    /// Kills a worker whose item ran too long.
+    /// Kills a worker whose item ran too long, or that is frozen.
     fn kill(&mut self, worker: usize);
     /// Tells an idle worker to exit.
     fn retire(&mut self, worker: usize);
@@ -203,8 +205,12 @@ impl Scheduler {
     }
 
     /// Registers that the worker has finished its initializer.
-    pub fn mark_ready(&mut self, worker: usize) {
-        self.workers[worker].is_ready = true;
+    pub fn mark_ready(&mut self, worker: usize, now: Instant) {
+        let worker = &mut self.workers[worker];
+        if !worker.is_ready && !worker.is_running() {
+            worker.since = now; // it could not have claimed an item before
+        }
+        worker.is_ready = true;
     }
 
     /// Returns the workers that have not been started, or have ended and were not replaced yet.
@@ -407,8 +413,8 @@ impl Scheduler {
         if state.stage != WorkerStage::Working || state.open() == 0 {
             return;
         }
-        if state.is_running() && self.settings.task_timeout.is_some_and(|limit| now >= state.due(limit)) {
-            self.kill_running(worker, lanes);
+        if self.settings.task_timeout.is_some_and(|limit| state.is_overdue(limit, now)) {
+            self.kill_overdue(worker, state.open() - u64::from(state.is_running()), lanes);
             return;
         }
         let waited = now - state.since;
@@ -445,7 +451,11 @@ impl Scheduler {
     /// Kills a worker for the item that it runs, unless it has begun another one meanwhile; returns whether it did.
     /// Its other items are taken back first, so that none of them can begin before the signal arrives.
     pub fn kill_running(&mut self, worker: usize, lanes: &mut impl Lanes) -> bool {
-        let queued = self.workers[worker].open() - 1;
+        self.kill_overdue(worker, self.workers[worker].open() - 1, lanes)
+    }
+
+    /// Takes back a worker's `queued` items and kills it, unless it has claimed one of them; returns whether it did.
+    fn kill_overdue(&mut self, worker: usize, queued: u64, lanes: &mut impl Lanes) -> bool {
         if lanes.recall(worker, |unclaimed| if unclaimed == queued { queued } else { 0 }) != queued {
             return false;
         }

@@ -75,7 +75,7 @@ impl LockedPool {
         let link = &mut self.rings.links[worker];
         self.scheduler.claimed(worker, link.lane.claimed(), now);
         if link.lane.is_ready() {
-            self.scheduler.mark_ready(worker);
+            self.scheduler.mark_ready(worker, now);
         }
         if link.is_transferring() {
             self.scheduler.transfers(worker, now);

@@ -64,7 +64,7 @@ fn settings(workers: usize) -> PoolSettings {
 impl TestPool {
     fn new(settings: PoolSettings) -> Self {
         let mut pool = Self::starting(settings);
-        (0..settings.workers).for_each(|worker| pool.scheduler.mark_ready(worker));
+        (0..settings.workers).for_each(|worker| pool.scheduler.mark_ready(worker, pool.now));
         pool
     }
 
@@ -133,7 +133,7 @@ impl TestPool {
 
     fn restart(&mut self, worker: usize) {
         self.scheduler.start(worker, self.now);
-        self.scheduler.mark_ready(worker);
+        self.scheduler.mark_ready(worker, self.now);
         self.poll();
     }
 }
@@ -206,7 +206,7 @@ fn a_chunk_that_stays_together_does_not_wait_for_a_worker_that_never_begins() {
     for (ready, expected) in [(0, [0, 1, 2, 3, 4, 5, 6, 7, 8, 9]), (1, [5, 6, 7, 8, 9, 0, 1, 2, 3, 4])] {
         let mut pool = TestPool::starting(settings(2));
         chunks_of_five(&mut pool, 10);
-        pool.scheduler.mark_ready(ready);
+        pool.scheduler.mark_ready(ready, pool.now);
         let run: Vec<_> = std::iter::from_fn(|| pool.run(ready, MILLISECOND)).collect();
         assert_eq!(run, expected);
         assert_eq!(pool.scheduler.unfinished(1), 0);
@@ -409,7 +409,7 @@ fn more_than_ten_failed_starts_in_a_row_are_hopeless() {
     let mut scheduler = Scheduler::new(settings(1));
     assert!(!fail_to_start(&mut scheduler, 0, 10));
     scheduler.start(0, Instant::ZERO);
-    scheduler.mark_ready(0);
+    scheduler.mark_ready(0, Instant::ZERO);
     scheduler.died(0);
     assert!(!fail_to_start(&mut scheduler, 0, 10), "a worker has started in between");
     assert!(fail_to_start(&mut scheduler, 0, 1));
@@ -453,6 +453,22 @@ fn the_timeout_counts_from_the_start_of_an_item_and_kills_its_worker() {
     assert!(pool.rings[0].killed);
     assert_eq!(pool.die(0), Some(ItemVerdict { job: 1, index: 0, is_timeout: true }));
     assert!(!pool.scheduler.is_hopeless());
+}
+
+#[test]
+fn a_worker_that_claims_nothing_is_killed_and_its_item_runs_elsewhere() {
+    let limit = CLAIM_TIMEOUT_MIN * 2;
+    let mut pool = TestPool::starting(PoolSettings { task_timeout: Some(limit), ..settings(1) });
+    pool.submit(1, 1);
+    pool.pass(limit * 5);
+    pool.scheduler.mark_ready(0, pool.now);
+    pool.pass(limit / 2);
+    assert!(!pool.rings[0].killed, "the initializer's time does not count");
+    pool.pass(limit / 2);
+    assert!(pool.rings[0].killed);
+    assert_eq!(pool.die(0), None);
+    pool.restart(0);
+    assert_eq!(pool.run(0, Duration::ZERO), Some(0));
 }
 
 #[test]
@@ -503,7 +519,7 @@ fn a_worker_that_begins_nothing_loses_its_chunk_but_keeps_its_budget() {
     let mut pool = TestPool::starting(PoolSettings { tasks_max: Some(1), ..settings(2) });
     pool.submit_chunks(0, 3, 3);
     assert_eq!(pool.waiting(0), [0, 1, 2]);
-    pool.scheduler.mark_ready(1);
+    pool.scheduler.mark_ready(1, pool.now);
     pool.poll();
     assert_eq!((pool.waiting(0), pool.waiting(1)), (vec![], vec![0, 1, 2]));
     assert!(!pool.rings[0].retired && !pool.rings[1].retired);

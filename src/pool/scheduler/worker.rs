@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use coterie_core::base::time::Instant;
 
-use super::JobId;
+use super::{CLAIM_TIMEOUT_MIN, JobId};
 
 /// Consecutive items of a job that were handed to a worker together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,7 +37,7 @@ pub enum WorkerStage {
     Working,
     /// The worker was told to exit.
     Retiring,
-    /// The worker is being killed, because its item ran too long.
+    /// The worker is being killed, because its item ran too long, or because it claims no items.
     Overdue,
 }
 
@@ -88,6 +88,16 @@ impl PoolWorker {
     /// Returns when the running item exceeds `limit`. A transfer does not count, because it waits for the pool.
     pub(super) fn due(&self, limit: Duration) -> Instant {
         self.since.max(self.transferred) + limit
+    }
+
+    /// Returns whether a worker that has items has run one for longer than `limit`, or has claimed none for as long.
+    pub(super) fn is_overdue(&self, limit: Duration, now: Instant) -> bool {
+        if self.is_running() {
+            now >= self.due(limit)
+        } else {
+            // The pool keeps transferring a large argument that a frozen worker never reads.
+            self.is_ready && now >= self.since + limit.max(CLAIM_TIMEOUT_MIN)
+        }
     }
 
     /// Returns how many of the `unclaimed` items another worker may run. If the worker has started a chunk
