@@ -830,3 +830,11 @@ def test_a_part_that_prepares_as_read_only_is_neither_committed_nor_rolled_back(
         run(one, "INSERT INTO sold VALUES (2)")
     assert not inner.closed
     assert stock.sold() == [1]
+
+
+def test_psycopg2_may_return_text_as_bytes(client: Client, postgres: Postgres) -> None:
+    with contextlib.closing(psycopg2.connect(postgres.address)) as connection:
+        psycopg2.extensions.register_type(psycopg2.extensions.BYTES, connection)
+        with coterie.transaction(client, connection):
+            run(connection, "CREATE TABLE notes AS SELECT 'tea' AS note")
+        assert run(connection, "SELECT note FROM notes").fetchall() == [(b"tea",)]

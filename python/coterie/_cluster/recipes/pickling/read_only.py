@@ -102,7 +102,7 @@ def parts_of(root: object) -> tuple[list[Any], Counter[int]]:
     parts: list[Any] = [root]
     references = Counter[int]()
     for part in parts:  # this loop also visits the parts that it appends
-        inner = [] if type(part) in (dict, list, tuple) else [*_attributes(part).values()]
+        inner: list[Any] = [] if type(part) in (dict, list, tuple) else [*_attributes(part).values()]
         if isinstance(part, dict):
             inner += dict.values(part)
         elif isinstance(part, (list, tuple, deque)):

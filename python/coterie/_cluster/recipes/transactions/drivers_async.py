@@ -130,7 +130,8 @@ class Part(parts.BasePart):
             if not hasattr(self.driver, "pgconn"):  # psycopg2
                 await cursor.execute("; ".join(statements))
                 row = await cursor.fetchone() if cursor.description else [""]
-                return str(next(iter(row.values() if isinstance(row, Mapping) else row)))
+                value = next(iter(row.values() if isinstance(row, Mapping) else row))
+                return value.decode() if isinstance(value, bytes) else str(value)
             for each in statements if self._is_in_pipeline() else ["; ".join(statements)]:
                 await cursor.execute(each, prepare=False)
             await self._sync_pipeline()

@@ -129,7 +129,8 @@ class Part(parts.BasePart):
             if not hasattr(self.driver, "pgconn"):  # psycopg2
                 cursor.execute("; ".join(statements))
                 row = cursor.fetchone() if cursor.description else [""]
-                return str(next(iter(row.values() if isinstance(row, Mapping) else row)))
+                value = next(iter(row.values() if isinstance(row, Mapping) else row))
+                return value.decode() if isinstance(value, bytes) else str(value)
             for each in statements if self._is_in_pipeline() else ["; ".join(statements)]:
                 cursor.execute(each, prepare=False)
             self._sync_pipeline()
