@@ -1,4 +1,4 @@
-"""Measures a trivial joblib call in a program with many modules: with named, automatic and no settings, and with loky.
+"""Measures a trivial joblib call in a program with many modules: with named settings, the comparison and neither, and with loky.
 
     python benches/bench_settings.py [--modules 600] [--rounds 3]
 
@@ -43,7 +43,6 @@ for number in range({modules}):
     importlib.import_module(f"shop.module_{{number}}")
 import shop.module_0
 
-shop.module_0.RATE = 2
 coterie.joblib.register()
 times = []
 with joblib.parallel_config(n_jobs=2, **json.loads(sys.argv[1])):
@@ -57,7 +56,7 @@ print(json.dumps([times[0][0], *map(statistics.median, zip(*times[1:]))]))
 CONTESTANTS = {
     "settings=False": {"backend": "coterie", "settings": False},
     "named": {"backend": "coterie", "settings": ["shop.module_0", "shop.module_1.RATE"]},
-    "automatic": {"backend": "coterie"},
+    "compared": {"backend": "coterie"},
     "loky": {"backend": "loky"},
 }
 

@@ -39,7 +39,6 @@ from joblib.parallel import (  # type: ignore[import-untyped]
 
 from coterie._base.system import refuse_on_windows
 from coterie._base.system.libraries import maps_deleted_file
-from coterie._base.system.workers import set_signal_mask
 from coterie._base.warning import warn_caller
 from coterie._distributed import choice
 from coterie._pool import cpus
@@ -108,10 +107,6 @@ _RETRIES = 3
 _KEPT = 16
 # Seconds after which idle workers exit, unless `idle_worker_timeout` is given. It is the same with loky.
 _IDLE_TIMEOUT = 300.0
-_FORK_WARNING = (
-    "Workers were forked, because they cannot import the calls' modules again ({}). They share the program's "
-    "connections. Move that step out of the import, or give fork=True to joblib.parallel_config."
-)
 
 
 class _MappedFiles:
@@ -220,42 +215,6 @@ class _Call:
         return self._call()
 
 
-class _Fallback:
-    """Forked workers, for the batches of one joblib call whose modules cannot be imported a second time."""
-
-    def __init__(self, settings: Settings, files: _MappedFiles) -> None:
-        self._workers = Workers(settings._replace(forks=True))
-        self._files = files
-        self._lock = threading.Lock()
-        self._started: tuple[Pool, calls.Version] | None = None
-        self._has_ended = False
-
-    def submit(self, batch: Callable[[], object], done: Callable[[Any], None]) -> None:
-        """Run a batch. The first one starts the workers."""
-        set_signal_mask(set())  # the thread that has started this one blocks all signals
-        try:
-            with self._lock:
-                if self._has_ended:
-                    return
-                if self._started is None:
-                    self._started = self._workers.share_settings(self._workers.acquire())
-                    self._files.use(self._started[0])
-                pool, version = self._started
-            call: Callable[[], Any] = _Call(batch, self._files, version)
-            pool.apply_async(call, (), {}, lambda it: done((it[0], None)), lambda error: done((None, error)))
-        except Exception as error:  # noqa: BLE001 - joblib raises it
-            done((None, error))
-
-    def end(self) -> None:
-        """End the workers."""
-        with self._lock:
-            self._has_ended = True
-        if self._started is not None:
-            _abort_pool(self._started[0])
-        self._workers.end()
-        self._files.remove()
-
-
 class _SentOnce:
     """Replaces the large arguments of calls on a cluster by pickles that the pool sends only once."""
 
@@ -301,15 +260,11 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
     -----
     A worker imports your modules again. With ``settings=["shop.config", "shop.flags.DRY_RUN"]`` in
     ``joblib.parallel_config``, it then gets the current values of exactly those modules or globals. With
-    ``settings=False``, it has only what its own imports set up. By default, it gets the plain data that the program
-    has changed, with the limits that `coterie.tasks.Tasks.work` describes.
+    ``settings=[]``, it keeps the values of its own import. Without `settings`, the call raises `ConfigError` if a
+    global differs from the worker's. A change of a named setting starts new workers, so that no cache outlives it.
 
-    A change of a named setting starts new workers, so that no cache outlives it. Without `settings`, a changed
-    global does so only if the program has patched a function, or if the calls may have cached something: in a
-    global that is created at its first use, a module's dict, a cached function or a ``cached_property``.
-
-    With ``fork=True``, the workers inherit everything instead, including connections. They are also forked, with a
-    warning, for calls whose modules cannot be imported twice.
+    With ``fork=True``, the workers inherit everything instead, including connections. A module that cannot be
+    imported twice needs that.
 
     Large arrays reach the workers through shared memory, as ordinary arrays. Each array is copied once per
     joblib call. As with joblib's own backends, do not modify an array until that call returns.
@@ -337,8 +292,6 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
     _files: _MappedFiles | None = None
     _sent_once: _SentOnce | None = None
     _version: calls.Version | None = None
-    _fallback: _Fallback | None = None
-    _create_fallback: Callable[[], _Fallback]
     _warnings: frozenset[str] = frozenset()
 
     # This reference keeps the connection to a cluster open between two joblib calls.
@@ -398,7 +351,7 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         if cluster:
             # If all CPUs were requested, the pool gets no fixed size, so that it grows with the cluster.
             size = None if asked in (None, -1) else n_jobs
-            options = {"blas_threads": threads, "retries": _RETRIES} | cluster
+            options = {"blas_threads": threads, "retries": _RETRIES, "settings": selection} | cluster
             self._connect = functools.partial(Pool, size, initializer, initargs, **options)
             self._pool = self._connect()
             self._sent_once = _SentOnce()
@@ -418,7 +371,6 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             selection,
         )
         self._files = _MappedFiles(max_nbytes, temp_folder, mmap_mode)
-        self._create_fallback = lambda: _Fallback(wanted, _MappedFiles(max_nbytes, temp_folder, mmap_mode))
         self._version = None
         _include_callers()
         # All `Parallel` objects in a `parallel_config` block share this backend, and their calls may overlap.
@@ -450,9 +402,8 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
                     self._pool = pool
                     self._files.use(pool)
             on_result = functools.partial(self._finish_batch, self._workers.publisher, done)
-            on_error = functools.partial(self._fail_batch, func, done)
             return self._pool.apply_async(
-                _Call(func, self._files, self._version), (), {}, on_result, on_error
+                _Call(func, self._files, self._version), (), {}, on_result, lambda error: done((None, error))
             )
         # On a cluster, pass the batch as an argument, because only arguments are searched for `_SentOnce` pickles.
         batch = func if self._sent_once is None else self._sent_once.changed(func)
@@ -465,24 +416,6 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         if report is not None:
             self._warnings = self._warnings.union(publisher.read_report(report))
         done((value, None))
-
-    def _fail_batch(
-        self, batch: Callable[[], object], done: Callable[[Any], None], error: BaseException
-    ) -> None:
-        if type(error) is not calls.ImportFailedError or self._pool is None:
-            done((None, error))
-            return
-        if self._fallback is None:
-            self._fallback = self._create_fallback()
-            self._warnings |= {_FORK_WARNING.format(error)}
-        # This is the pool's own thread, which must not wait for other workers to start.
-        threading.Thread(target=self._fallback.submit, args=(batch, done), name="coterie-fork").start()
-
-    def _end_fallback(self) -> None:
-        fallback = self._fallback
-        self._fallback = None
-        if fallback is not None:
-            fallback.end()
 
     def start_call(self) -> None:
         """Begin a joblib call. Drop the cached pickles, because arguments may have changed since an earlier call."""
@@ -499,10 +432,8 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             self._warnings = self._warnings.union(self._workers.publisher.review_cost())
         problems = self._warnings
         self._warnings = frozenset()
-        forks = self._workers is not None and self._workers.settings.forks
         for problem in sorted(problems):
-            hint = " For settings=, leave out fork=True." if forks and "settings=" in problem else ""
-            warn_caller(problem + hint)
+            warn_caller(problem)
 
     def retrieve_result_callback(self, out: tuple[object, BaseException | None]) -> Any:
         """Return the result of a call, or raise its exception."""
@@ -513,7 +444,6 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
 
     def terminate(self) -> None:
         """Finish with these settings, and keep the workers for the next joblib call."""
-        self._end_fallback()
         self._version = None
         if self._files is not None:
             self._files.remove()
@@ -532,7 +462,6 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         pool = self._pool
         self._pool = None
         self._version = None
-        self._end_fallback()
         if pool is not None:
             _abort_pool(pool)
         if ensure_ready and pool is not None:
@@ -557,10 +486,6 @@ def _select_settings(given: Mapping[str, Any]) -> Selection:
     if given.get("fork") and selection is not True:
         raise ConfigError(
             f"forked workers inherit all settings: leave out fork=True or settings={given['settings']}"
-        )
-    if given.get("engine") is not None and isinstance(selection, tuple):
-        raise ConfigError(
-            "only local workers get named settings: leave out settings=, and use an initializer="
         )
     return selection
 

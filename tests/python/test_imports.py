@@ -145,19 +145,3 @@ def test_each_part_of_arrays_imports_only_those_that_follow_it_in_the_docstring(
         if layer_of(other) in layers[: layers.index(layer_of(module))]
     ]
     assert not upwards
-
-
-def test_named_settings_import_nothing_from_the_analyzer() -> None:
-    package = "coterie._serialization.settings"
-    reached = {package, f"{package}.named", f"{package}.snapshots", f"{package}.receiver"}
-    pending = list(reached)
-    while pending:
-        nodes = ast.walk(ast.parse(MODULES[pending.pop()].read_text("utf-8")))
-        statements = [node for node in nodes if isinstance(node, (ast.Import, ast.ImportFrom))]
-        names = {name for node in statements for name in imported(node)}
-        new = {name for name in names if name.startswith("coterie._serialization")} - reached
-        reached |= new
-        pending += new
-    assert f"{package}.merging" in reached
-    assert f"{package}.automatic" in MODULES
-    assert not [name for name in reached if entry_of(name, package) == "automatic"]

@@ -368,6 +368,8 @@ class Executor(ProcessPoolExecutor):
         Whether workers are processes, or threads of this process.
     retries, task_timeout, memory_limit, seed, progress, name, engine, resources, blas_threads, logs, keep_workers
         As for `Pool`.
+    settings : list of str, optional
+        As for `Pool`. With `max_tasks_per_child` and no `mp_context`, workers are spawned, and so it applies.
     whole_chunks : bool, default False
         As for `Pool`. It applies to a `map` with a `chunksize`.
 
@@ -418,6 +420,7 @@ class Executor(ProcessPoolExecutor):
         logs: bool = True,
         keep_workers: bool = False,
         whole_chunks: bool = False,
+        settings: bool | Iterable[str] = True,
     ) -> None:
         # Save the arguments for `_check`. If the executor is first used in a forked process, it is recreated there.
         self._settings = dict(locals())

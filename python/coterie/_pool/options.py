@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from multiprocessing.context import BaseContext
 from typing import TYPE_CHECKING, Any, NoReturn, Self, dataclass_transform
 
@@ -69,6 +69,8 @@ class PoolOptions(_Frozen):
     logs: bool
     keep_workers: bool
     whole_chunks: bool
+    #: True if `settings=` is not given.
+    settings: bool | tuple[str, ...]
     is_executor: bool
     peer: Peer
     interpreter: Interpreter | None
@@ -146,6 +148,15 @@ def parse_memory_limit(limit: int | str | None) -> int | None:
         return parse_bytes(limit)
     except (ValueError, OverflowError):
         raise ConfigError(f"memory_limit must be bytes, or an amount like '64 MiB', not {limit!r}") from None
+
+
+def parse_settings(settings: bool | Iterable[str]) -> bool | tuple[str, ...]:
+    """Check the argument `settings`."""
+    if isinstance(settings, bool):
+        return settings
+    from coterie._serialization.settings.named import parse_selection  # seldom needed
+
+    return parse_selection(settings)
 
 
 def _check_process() -> None:

@@ -12,7 +12,14 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 from coterie._base.borrowed.stdlib import CLOSE, INIT, RUN, TERMINATE
 from coterie._pool import forks, progress as bars
 from coterie._pool.functions import ONE, STAR, loads
-from coterie._pool.options import DASK_BAG, MULTIPROCESSING, PoolOptions, check_options, parse_memory_limit
+from coterie._pool.options import (
+    DASK_BAG,
+    MULTIPROCESSING,
+    PoolOptions,
+    check_options,
+    parse_memory_limit,
+    parse_settings,
+)
 from coterie._pool.remedies import refuses_max_workers
 from coterie._pool.results import AsyncResult, CallResult, MapResult, typed_as, wait_for
 from coterie._pool.runtime import Runtime
@@ -51,8 +58,8 @@ class Pool(multiprocessing.pool.Pool):
     context : multiprocessing context, optional
         How workers start. By default the method given to `multiprocessing.set_start_method`. If it was not
         called, or was called with Python's own default, workers are forked from this process. If this process
-        has native threads that make a fork unsafe, the pool logs a warning and starts the workers from a fresh
-        interpreter. On macOS and Windows, workers are spawned. On Python 3.14 and later, a pool that
+        has native threads that make a fork unsafe, the pool starts the workers from a fresh
+        interpreter: see `settings`. On macOS and Windows, workers are spawned. On Python 3.14 and later, a pool that
         forks by default issues a `RuntimeWarning` if its workers inherit an open connection. The way of starting is
         decided once, when the pool is created.
     backend : {"process", "thread"}
@@ -100,6 +107,10 @@ class Pool(multiprocessing.pool.Pool):
         Whether each chunk of a map is one task, whose results are pickled together, as in multiprocessing. They then
         share one copy of a common object, as it is at the end of the chunk. A chunk also fails, times out and is
         retried as a whole, and errors and `stats` count it as one item. Only for worker processes on this machine.
+    settings : list of str, optional
+        The modules or globals, such as ``"shop.config.RATE"``, whose values reach workers that import your modules
+        again. Without it, calls raise `ConfigError` if a global differs from the workers', unless you or the platform
+        have chosen the start method. ``[]`` says that no difference matters.
 
     Raises
     ------
@@ -192,6 +203,7 @@ class Pool(multiprocessing.pool.Pool):
         logs: bool = True,
         keep_workers: bool = False,
         whole_chunks: bool = False,
+        settings: bool | Iterable[str] = True,
     ) -> None:
         options = PoolOptions(
             processes=processes,
@@ -212,6 +224,7 @@ class Pool(multiprocessing.pool.Pool):
             logs=logs,
             keep_workers=keep_workers,
             whole_chunks=whole_chunks,
+            settings=parse_settings(settings),
             is_executor=self._is_executor,
             peer=self._peer,
             interpreter=self._interpreter,

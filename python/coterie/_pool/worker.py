@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 import sys
 import threading
 import traceback
+from collections.abc import Iterator
 from types import FrameType
 from typing import TYPE_CHECKING
 
@@ -83,6 +85,8 @@ class WorkerSetup:
         # The pickle of both, in place of them, in a fresh template. Each worker unpickles it for itself, because the
         # initializer's module may open a connection when it is imported.
         self.pickled_call: bytes | None = None
+        # The pickle of the program's settings and digests, for workers that import its modules again.
+        self.settings: bytes | None = None
         self.inherits_seed = options.peer.inherits_state
         # Tracks which random generators a notebook's tasks have used.
         self.draws: Draws | None = None
@@ -173,10 +177,29 @@ def _initialize(setup: WorkerSetup, worker: int) -> None:
     streams, is_complete = setup.relay.wait_for_admission(worker)
     if setup.draws is not None:
         setup.draws.begin(worker, streams, is_complete=is_complete)
-    initialized.initialize(setup.initializer_call, returns_by_value=setup.returns_by_value)
+    with _receiving_settings(setup):
+        initialized.initialize(setup.initializer_call, returns_by_value=setup.returns_by_value)
     initialized.record().warn = setup.relay.warn
     if setup.draws is not None:
         initialized.watch_generators(setup.draws)
+
+
+@contextlib.contextmanager
+def _receiving_settings(setup: WorkerSetup) -> Iterator[None]:
+    """Apply or compare the program's globals, around the initializer."""
+    if setup.settings is None:
+        yield
+        return
+    from coterie._serialization.settings.receiver import Receiver  # forked workers do not need it
+
+    snapshot, expected = loads(setup.settings)
+    receiver = Receiver(snapshot, "Set these in an initializer=.", expected)
+    with receiver.importing():
+        setup.initializer_call()  # imports the initializer's modules
+    with receiver.initializing():
+        yield
+    for problem in receiver.take_problems():
+        setup.relay.warn(problem, problem)
 
 
 def _handle_signals(channel: PoolWorkerChannel, setup: WorkerSetup) -> object:

@@ -81,11 +81,14 @@ def find_used_globals() -> set[str]:
     main = vars(sys.modules["__main__"])
     running = {each.f_code.co_name for each in walk_stack(sys._getframe()) if each.f_globals is main}  # noqa: SLF001 - documented, despite its name
     scopes = symtable.symtable(read_source("__main__"), "", "exec").get_children()
+    guard = find_running_guard()
     names: set[str] = set()
     for scope in scopes:
         # A top-level comprehension has a scope too, but it has run already.
         if scope.get_name() not in running and ".0" not in scope.get_identifiers():
-            names |= _find_globals(scope)
+            # A function under the guard is sent by value, with the globals that the import lacks.
+            is_late = 0 < guard.line < scope.get_lineno()
+            names |= _find_globals(scope) & guard.names if is_late else _find_globals(scope)
     return names
 
 

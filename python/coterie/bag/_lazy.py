@@ -185,6 +185,8 @@ def compute(*args: object, **settings: Unpack[Settings]) -> tuple[Any, ...]:
         How many times a cluster retries a task that has raised an exception.
     resources : dict, optional
         What each task on a cluster needs, such as ``{"GPU": 1}``.
+    settings : list of str, optional
+        The modules or globals whose values reach workers that import your modules again. See `coterie.Pool`.
 
     Notes
     -----

@@ -49,6 +49,7 @@ class Settings(TypedDict, total=False):
     scheduler: Any
     retries: int
     resources: Mapping[str, float] | None
+    settings: bool | Iterable[str]
 
 
 @contextmanager
@@ -128,11 +129,14 @@ def _workers(settings: Settings, persisted_on: Engine | None) -> Iterator[Engine
         workers = _opened(engine, processes)
         if isinstance(workers, Pool) and settings.get("progress"):
             raise ConfigError("a pool has its own settings: pass progress= to the pool instead")
+        if isinstance(workers, Pool) and settings.get("settings", True) is not True:
+            raise ConfigError("a pool has its own settings: pass settings= to the pool instead")
         yield workers
     elif scheduler in _BACKENDS:
         if not given:
             choice.warn_of_unused_client()
         options: dict[str, Any] = {"backend": _BACKENDS[scheduler], "progress": settings.get("progress")}
+        options["settings"] = settings.get("settings", True)
         with BagPool(processes, retries=_RETRIES, name="bag", **options) as pool:
             yield pool
     elif scheduler not in choice.ALONE:

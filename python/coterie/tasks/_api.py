@@ -278,18 +278,9 @@ class Tasks(HasStore):
         unsafe or impossible, for example because a connection is open, they receive the tasks as pickles.
 
         With ``settings=["shop.config", "shop.flags.DRY_RUN"]``, a process gets the program's values of exactly those
-        modules or globals after its import. With ``settings=False``, it gets none. With `fork`, or if the import fails,
-        the processes are forked and inherit everything, including connections.
-
-        Without `settings`, a process gets the plain data that the program has changed since the import, as in
-        ``config.RATE = 2``. To find it, Coterie compares all globals of your modules, which takes time in a large
-        program. It has to guess about a global that is created at its first use, that each import computes anew, or
-        that jobs change too, and gives a `RuntimeWarning` where it is unsure. **If a job depends on such a global,
-        pass** `settings`. A process then gets the program's value if you name the global, and otherwise has its own.
-
-        Without `settings`, a process also gets none of a module's changes if one of them cannot be copied, and you
-        get a warning. That applies to a connection, and to a value of over 64 MiB, or of over 1 MiB if the code
-        does not use its name. Warning filters, global random seeds and `threading.local` values are not copied.
+        modules or globals after its import. With ``settings=[]``, it keeps the values of its own import. Without
+        `settings`, the call raises `ConfigError` if a global differs from the process's. With `fork`, the processes
+        inherit everything, including connections. A module that cannot be imported twice needs that.
 
         Programs that a job starts end with its process. To let one outlive it, pass ``start_new_session=True`` to
         `subprocess.Popen`, or on Windows ``creationflags=CREATE_BREAKAWAY_FROM_JOB``.

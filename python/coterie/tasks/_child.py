@@ -62,13 +62,13 @@ class _Child:
             except BaseException as error:  # noqa: BLE001 - the worker reports it
                 for problem in plan.take_problems():
                     error.add_note(problem)
-                worker.send("not ready" if store else "not imported", outcome_of("not started", error))
+                kind = "refused" if plan.is_refusal(error) else "not ready" if store else "not imported"
+                worker.send(kind, outcome_of("not started", error))
                 return
             if shared is None:
                 self._serve_one_by_one(store, context)
             else:
                 self._run(shared.serve(store, context.copy()))
-            worker.log_problems(check_now=True)  # no check may have been due after the last jobs
         worker.send("stopped", None)
 
     def _serve_one_by_one(self, store: JobStore, context: contextvars.Context) -> None:

@@ -22,9 +22,8 @@ from coterie._cluster.client.connections import origin_of
 from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.connect.interface_sync import Client
 from coterie._pool import forks
-from coterie._serialization import introspection, pickler, script
-from coterie._serialization.namespaces import WorkerNamespace
-from coterie._serialization.settings.modes import create_receiver, create_recorder
+from coterie._serialization import pickler, script
+from coterie._serialization.settings.comparison import Expected, GuardedMain, record_program
 from coterie._serialization.settings.named import Selection
 from coterie._serialization.settings.receiver import Receiver
 from coterie._serialization.settings.snapshots import Snapshot, include_packages
@@ -60,6 +59,7 @@ class Plan:
     log_level: int | None = None
     #: What the program has set before it called `Tasks.work`. `coterie worker` runs no such program.
     settings: Snapshot | None = None
+    expected: Expected | None = None
     logs: _logs.Configuration | None = None
     #: How many jobs the process runs at a time.
     slots: int = 1
@@ -71,7 +71,7 @@ class Plan:
         """Return the store, in a new interpreter."""
         worker_client[:] = [self.client] if self.client else []  # first, because the module may use it
         sys.argv = self.arguments
-        self._receiver = create_receiver(self.settings, _REMEDY) if self.settings else None
+        self._receiver = Receiver(self.settings, _REMEDY, self.expected) if self.settings else None
         with self._receiver.importing() if self._receiver else contextlib.nullcontext():
             store = self._import_store()
         if self.registered - _registered(store):
@@ -109,11 +109,13 @@ class Plan:
             yield
         self.logs.add_handlers()
 
-    def take_problems(self, *, check_now: bool = False) -> list[str]:
-        """Return the warnings about settings that this process has not taken over, or has doubts about."""
-        if self._receiver is None:
-            return []
-        return self._receiver.take_problems() + self._receiver.take_notices(check_now=check_now)
+    def take_problems(self) -> list[str]:
+        """Return the new warnings about settings."""
+        return [] if self._receiver is None else self._receiver.take_problems()
+
+    def is_refusal(self, error: BaseException) -> bool:
+        """Return whether an error says that a global differs from the program's."""
+        return self._receiver is not None and error is self._receiver.refusal
 
 
 def plan_for(
@@ -134,29 +136,9 @@ def plan_for(
     plan = _choose_start(store, loader)
     if settings is not False and plan.loader and loader is None:
         include_packages([plan.origin, *plan.modules])
-        plan.settings = create_recorder(settings, _GuardedMain() if plan.location else None).take_snapshot()
+        plan.settings, plan.expected = record_program(settings, GuardedMain() if plan.location else None)
         plan.logs = _logs.Configuration()
     return plan
-
-
-class _GuardedMain(WorkerNamespace):
-    """For a process that has imported the script up to its guard."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self._guard = script.find_running_guard()
-
-    def has(self, thing: FunctionType | type) -> bool:
-        is_late = (
-            isinstance(thing, FunctionType)
-            and introspection.is_of_main(thing)
-            and thing.__code__.co_firstlineno > self._guard.line
-        )
-        return (
-            not is_late
-            and introspection.has_its_name(thing)
-            and thing.__qualname__.partition(".")[0] in self._guard.names
-        )
 
 
 def _choose_start(store: JobStore, loader: Callable[[], JobStore] | None) -> Plan:

@@ -91,6 +91,8 @@ class JobProcess:
         self.early_death = ""
         #: After `prepare`: why the tasks could not be imported, and the warnings about the program's settings.
         self.import_error = ""
+        #: Names the globals that differ from the program's, if the process has refused to start for that.
+        self.refusal = ""
         self.warnings: Sequence[str] = ()
         # Guards the slots, `jobs` and `accepts_jobs`.
         self._lock = threading.Lock()
@@ -145,6 +147,8 @@ class JobProcess:
             return ""
         if kind == "not imported":
             self.import_error = content.reason
+        elif kind == "refused":
+            self.refusal = content.reason.partition("ConfigError: ")[2] or content.reason
         self._end(_EXIT_TIMEOUT)
         return str(content.trace.rstrip())
 

@@ -3,7 +3,7 @@
 The worker first sends a `Plan`. Each later message is a kind and its content:
 
 - From the worker: "run" with a list of `Attempt`, a "reply" to each call, and "stop" when no job runs and none follows.
-- From the process: "ready" with its warnings, or "not imported" or "not ready" with an `Outcome`. Then "progress" with a
+- From the process: "ready" with its warnings, or "not imported", "not ready" or "refused" with an `Outcome`. Then "progress" with a
   list of `Start`, `StageChange` and `End`, and "stopped" at last. At any time, "call" enqueues through the worker.
 
 Attempts and progress travel as plain tuples, because pickle would look up the class of each with an import.
@@ -109,11 +109,11 @@ class WorkerConnection:
 
     def send_ready(self) -> None:
         """Send the message "ready"."""
-        self.send("ready", self.plan.take_problems(check_now=True))
+        self.send("ready", self.plan.take_problems())
 
-    def log_problems(self, *, check_now: bool = False) -> None:
+    def log_problems(self) -> None:
         """Log the new warnings about settings."""
-        for problem in self.plan.take_problems(check_now=check_now):
+        for problem in self.plan.take_problems():
             _log.warning("%s", problem)
 
     def send_after_output(self, progress: Sequence[Progress]) -> None:

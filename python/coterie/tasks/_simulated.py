@@ -23,6 +23,7 @@ class SimulatedJobProcess:
 
     early_death = ""
     import_error = ""
+    refusal = ""
     warnings = ()
 
     def __init__(self, store: JobStore, plan: Plan) -> None:

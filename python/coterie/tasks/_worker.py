@@ -19,7 +19,7 @@ from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.client.cores import OUTAGES
 from coterie._cluster.connect.following_cores import ClusterReplacedError
 from coterie._cluster.recipes.queues.queues_sync import consumer_of
-from coterie._pool import cpus, forks
+from coterie._pool import cpus
 from coterie.exceptions import ConfigError, CoterieError, StoppedError, TaskError
 from coterie.tasks._dispatching import Dispatcher, Supervision
 from coterie.tasks._plans import Plan
@@ -82,19 +82,18 @@ class _Source:
                     warnings.warn(warning, RuntimeWarning, stacklevel=1)
                     self._warnings.add(warning)
 
-    def fall_back_to_fork(self, import_error: str) -> bool:
-        """Return whether processes are forked from now on. If the import has succeeded before, it may do so again."""
-        with self._lock:
-            if self.plan.loader and trees.FORKS and not self._has_imported:
-                self.plan = Plan(forwards=self.plan.forwards)
-                _log.warning(
-                    "the jobs' processes are forked, because they cannot import the tasks again (%s). They share "
-                    "the worker's connections (%s). Move that step out of the import, or choose --fork or "
-                    "work(fork=True)",
-                    import_error,
-                    ", ".join(forks.open_connections(())) or "none was found",
-                )
-            return not self.plan.loader
+    def check_start(self, process: _Process) -> None:
+        """Raise `ConfigError` if no process will ever start. After one has, a failed import may be an outage."""
+        if self._has_imported:
+            return
+        if process.refusal:
+            raise ConfigError(process.refusal)
+        if process.import_error:
+            fork = ", or choose --fork or work(fork=True)" if trees.FORKS else ""
+            raise ConfigError(
+                f"the jobs' processes cannot import the tasks again ({process.import_error}): "
+                f"move that step out of the import{fork}"
+            )
 
 
 def log_store(store: JobStore) -> None:
@@ -263,21 +262,21 @@ class Worker:
     @contextlib.contextmanager
     def _started_process(self, source: _Source, slots: int) -> Iterator[_Process | str]:
         """Provide a process that is ready for jobs, or the reason why it could not start."""
-        while (process := self._create_process(source, slots)) is not None:
-            try:
-                problem = process.prepare(self._stopping)
-                if process.import_error and source.fall_back_to_fork(process.import_error):
-                    continue
-                source.problem = problem and f"a job's process cannot start: {problem.splitlines()[-1]}"
-                if not problem:
-                    source.note_start(process)
-                yield problem or process
-                return
-            finally:
-                process.stop()
-                with self._lock:
-                    self._processes.remove(process)
-        yield "the worker has stopped"
+        process = self._create_process(source, slots)
+        if process is None:
+            yield "the worker has stopped"
+            return
+        try:
+            problem = process.prepare(self._stopping)
+            source.check_start(process)
+            source.problem = problem and f"a job's process cannot start: {problem.splitlines()[-1]}"
+            if not problem:
+                source.note_start(process)
+            yield problem or process
+        finally:
+            process.stop()
+            with self._lock:
+                self._processes.remove(process)
 
     def _create_process(self, source: _Source, slots: int) -> _Process | None:
         plan = dataclasses.replace(source.plan, slots=slots, time_limit=self._options.time_limit)

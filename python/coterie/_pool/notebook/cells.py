@@ -34,7 +34,7 @@ class CellWorkers:
         self.relay = relay
         #: How many times the pool's workers have been replaced.
         self.generation: int = 0 if previous is None else previous.generation + 1
-        self.snapshot = Snapshot()
+        self.snapshot = Snapshot(options.settings)
         self.draws = None if options.keep_workers else Draws(self.snapshot.generators(), self.generation)
         self._are_kept = options.keep_workers
         self._directory = _identify_directory()

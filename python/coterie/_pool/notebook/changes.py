@@ -54,7 +54,8 @@ _EnvironmentChange = tuple[str, str | None, str | None]
 class Snapshot:
     """The variables of a notebook, and of its own modules and classes, when a pool's workers started."""
 
-    def __init__(self) -> None:
+    def __init__(self, settings: bool | tuple[str, ...]) -> None:
+        self._settings = settings
         self._main = WorkerNamespace()
         self._is_forked = True
         self._environment = dict(os.environ)
@@ -72,8 +73,8 @@ class Snapshot:
     def describe_workers(self, main: WorkerNamespace, *, is_forked: bool) -> None:
         """Note how the workers have started.
 
-        Unless they are forked, they have none of the variables. Functions then bring their own globals, so that only
-        the plain settings of modules remain to be sent.
+        Unless they are forked, they have none of the variables. Functions then bring their own globals, and those of
+        modules are sent only if `settings=` names them.
         """
         self._main = main
         self._is_forked = is_forked
@@ -128,6 +129,8 @@ class Snapshot:
             if isinstance(each, FunctionType):
                 for name in operand_names(each.__code__, "STORE_GLOBAL"):
                     changed.pop(_Variable(introspection.module_name(each.__globals__), "", name), None)
+        if not self._is_forked and self._settings is True:
+            return functools.partial(_call_unless_different, _digest_variables(changed), function)
         sent = tuple(self._change(variable, value, is_map=is_map) for variable, value in changed.items())
         return functools.partial(_call_with_changes, sent, function) if sent else function
 
@@ -154,12 +157,10 @@ class Snapshot:
             fingerprint = self._fingerprints.get(variable)
             if fingerprint is not None and fingerprint.matches(value, is_thorough=is_map):
                 yield from fingerprint.contents.code
-                if self._is_forked:
-                    continue
-            else:
-                yield from _code_in([value])
+                continue
+            yield from _code_in([value])
             # A function that is sent by value brings the globals of ``__main__``, but not those of other modules.
-            if (is_inherited or variable.module != "__main__") and self._can_replace(variable, value):
+            if (is_inherited or variable.module != "__main__") and self._can_replace(variable):
                 changed[variable] = value
 
     def _compare_environment(self) -> tuple[_EnvironmentChange, ...]:
@@ -167,10 +168,12 @@ class Snapshot:
         names = {name for name, _ in os.environ.items() ^ self._environment.items()}
         return tuple((name, self._environment.get(name), os.environ.get(name)) for name in sorted(names))
 
-    def _can_replace(self, variable: _Variable, value: object) -> bool:
-        """Return whether a variable that the workers may lack, or have with another value, is sent to them."""
+    def _can_replace(self, variable: _Variable) -> bool:
+        """Return whether a variable that the workers may lack, or have with another value, is sent or compared."""
         if not self._is_forked:
-            return type(value) in ATOMS and not (value is None and _is_set_on_demand(variable))
+            if isinstance(self._settings, bool):
+                return self._settings
+            return not {variable.module, ".".join(_find_global(variable))}.isdisjoint(self._settings)
         # Of a module that the snapshot lacks, it is not known what has changed.
         return id(sys.modules.get(variable.module)) in self._inherited
 
@@ -198,11 +201,16 @@ class Snapshot:
         return change
 
 
-def _is_set_on_demand(variable: _Variable) -> bool:
-    """Return whether a function of its module assigns a global, as an earlier task may have done in the worker."""
-    module = sys.modules.get(variable.module)
-    functions = [] if module is None or variable.owner else introspection.defined_in(module)
-    return variable.name in introspection.globals_of(functions, "STORE_GLOBAL")
+def _find_global(variable: _Variable) -> tuple[str, str]:
+    """Return the module and the name of the global that a variable is, or is an attribute of."""
+    return variable.module, variable.owner.partition(".")[0] or variable.name
+
+
+def _digest_variables(variables: Iterable[_Variable]) -> tuple[tuple[str, str, bytes | None], ...]:
+    from coterie._serialization.settings.digests import digest_module  # forked workers do not need it
+
+    names = dict.fromkeys(map(_find_global, variables))
+    return tuple((module, name, digest_module(module, [name]).get(name)) for module, name in names)
 
 
 def _code_in(values: Iterable[object]) -> Iterator[object]:
@@ -282,6 +290,32 @@ class _Unsent:
 
     __getattribute__ = __call__ = __enter__ = __exit__ = __bool__ = __eq__ = __hash__ = __repr__ = _refuse
     __getitem__ = __setitem__ = __iter__ = __next__ = __len__ = _refuse
+
+
+def _call_unless_different(
+    digests: tuple[tuple[str, str, bytes | None], ...], function: Function, /, *args: object, **kwargs: object
+) -> object:
+    """Call a function in a worker that has imported its modules, if these globals are the notebook's."""
+    from coterie._serialization.settings.digests import create_refusal  # forked workers do not need it
+
+    names = [
+        f"{module}.{name}"
+        for module, name, digest in digests
+        if name not in record().namespaces.get(module, ({}, set()))[1]
+        and digest not in (None, _digest_once(module, name))
+    ]
+    if names:
+        raise create_refusal(names)
+    return function(*args, **kwargs)
+
+
+@functools.cache
+def _digest_once(module: str, name: str) -> bytes | None:
+    """Return the digest that a global had before the tasks that use it."""
+    from coterie._serialization.settings.digests import digest_module  # forked workers do not need it
+
+    import_module(module)
+    return digest_module(module, [name]).get(name)
 
 
 def _call_with_environment(

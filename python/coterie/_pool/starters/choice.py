@@ -13,12 +13,13 @@ from coterie._base.borrowed import stdlib
 from coterie._base.system import refuse_on_windows
 from coterie._base.system.workers import CAN_FORK, IS_FORK_SAFE
 from coterie._pool import forks
-from coterie._pool.options import DASK_BAG, PoolOptions
+from coterie._pool.options import PoolOptions
 from coterie._pool.relay import Relay
 from coterie._pool.starters import CHECKED_FORK, FRESH, Starter
 from coterie._pool.starters.templates import ForkedTemplate, ReserveTemplate
 from coterie._pool.template import Plan
 from coterie._pool.worker import WorkerSetup
+from coterie._serialization.imported import ImportedNamespace
 
 _start_method = stdlib.StartMethod()
 
@@ -54,6 +55,11 @@ def choose_starter(
 
         spawning = options.context or multiprocessing.get_context("spawn" if chosen == FRESH else chosen)
         starter: Starter = ByContext(spawning, setup, kind, relay, options.interpreter)
+        has_script = isinstance(starter.main, ImportedNamespace) and not options.peer.copies_script
+        # A notebook's workers follow the program's changes, however they start.
+        is_notebook = kernels.cell() is not None and options.peer.inherits_state
+        is_compared = is_notebook or (_replaces_workers(options) and chosen_method(options.context) != chosen)
+        setup.settings = _dump_settings(options, is_compared=is_compared, has_script=has_script)
         if options.peer.copies_script:
             from coterie._serialization.copied import CopiedNamespace  # cloudpickle loads slowly
 
@@ -74,40 +80,42 @@ def choose_starter(
         return _fresh_template(plan, options, servers)
     try:
         return _checked_template(plan, servers)
-    except forks.UnsafeForkError as obstacle:
+    except forks.UnsafeForkError:
         if way is not None:
             raise
-        starter = _fresh_template(plan, options, servers)
-        if starter.way == FRESH:
-            forks.warn(_explain_fresh_workers(str(obstacle), options))
-        return starter
+        return _fresh_template(plan, options, servers)
 
 
-def _explain_fresh_workers(obstacle: str, options: PoolOptions) -> str:
-    """Return why workers are not forked, and remedies that the user's call accepts."""
-    initializer = "initializer="
-    context = f"{'mp_context' if options.is_executor else 'context'}=multiprocessing.get_context('fork')"
-    if options.peer is DASK_BAG:
-        initializer = "engine=coterie.Pool(initializer=...)"
-        context = f"engine=coterie.Pool({context})"
-    return (
-        f"Workers start from a new interpreter, because this process has {obstacle}. They do not see what the program "
-        "has set at run time: changed globals, set-up libraries, locks and queues of multiprocessing. Pass these to "
-        f"{initializer}, start the workers before those threads, or choose {context}."
-    )
+def _dump_settings(options: PoolOptions, *, is_compared: bool, has_script: bool) -> bytes | None:
+    """Return `WorkerSetup.settings` for workers that import the program's modules. joblib sends its own with each call."""
+    if (
+        options.interpreter is not None
+        or options.settings is False
+        or (options.settings is True and not is_compared)
+    ):
+        return None
+    from coterie._serialization.settings.comparison import GuardedMain, record_program  # slow to import
+
+    return pickle.dumps(record_program(options.settings, GuardedMain() if has_script else None))
 
 
 def _first_way(options: PoolOptions) -> str:
     if options.interpreter is not None:
         return FRESH
+    if _replaces_workers(options) and options.context is None:
+        return "spawn"
     return chosen_method(options.context) or (CHECKED_FORK if IS_FORK_SAFE else "spawn")
+
+
+def _replaces_workers(options: PoolOptions) -> bool:
+    """Return whether the pool stands in for a `ProcessPoolExecutor` that replaces its workers, and so spawns them."""
+    return options.is_executor and options.maxtasksperchild is not None
 
 
 def _replaces_interpreters(options: PoolOptions) -> bool:
     """Return whether the pool stands in for one that does not fork, so that programs do not expect a fork."""
-    # `ProcessPoolExecutor` spawns its workers if it has to replace them. joblib and dask.bag never fork.
-    is_spawned = options.is_executor and options.maxtasksperchild is not None
-    return sys.version_info >= (3, 14) or is_spawned or not options.peer.inherits_state
+    # joblib and dask.bag never fork.
+    return sys.version_info >= (3, 14) or not options.peer.inherits_state
 
 
 def _checked_template(plan: Plan, servers: list[str]) -> Starter:
@@ -128,11 +136,13 @@ def _fresh_template(plan: Plan, options: PoolOptions, servers: list[str]) -> Sta
     """Start a template in a new interpreter, unless the initializer's arguments can only be inherited."""
     from coterie._pool.starters.interpreters import FreshTemplate, Interpreter  # seldom needed
 
+    plan.setup.settings = _dump_settings(options, is_compared=True, has_script=False)
     try:
         return FreshTemplate(plan, options.interpreter or Interpreter())
     except (RuntimeError, TypeError, AttributeError, pickle.PicklingError) as error:
         if isinstance(error, RuntimeError) and "fork context" not in str(error):
             raise
+    plan.setup.settings = None
     # Fork anyway, as multiprocessing's own pool does. Objects that cannot be pickled, such as tqdm's lock, can
     # reach only workers that are forked from this process.
     forks.warn_of_connections(servers)

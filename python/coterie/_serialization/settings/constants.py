@@ -16,7 +16,7 @@ from coterie._base.inspection.origins import is_user_code
 from coterie._serialization import script
 from coterie._serialization.fingerprints import ATOMS
 from coterie._serialization.namespaces import WorkerNamespace
-from coterie._serialization.settings.automatic.assignments import read_assignments
+from coterie._serialization.settings.assignments import read_assignments
 from coterie._serialization.settings.descriptions import Describer, Description, Scope, read_parts
 from coterie._serialization.settings.merging import MISSING, Merge, ObjectPairs, Path, follow_path
 

@@ -1,4 +1,4 @@
-"""Applies the program's `settings` in a worker, to each module as soon as the worker has imported it."""
+"""Applies the program's `settings` to each module, or compares its globals, as soon as a worker has imported it."""
 
 from __future__ import annotations
 
@@ -7,31 +7,31 @@ import os
 import pickle
 import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
 from coterie._serialization.namespaces import WorkerNamespace
+from coterie._serialization.settings.comparison import Comparison, Expected
 from coterie._serialization.settings.descriptions import Describer, Description, read_parts
 from coterie._serialization.settings.libraries import ACCESSORS, awaits_configuration, set_up_django
 from coterie._serialization.settings.merging import MISSING, ModuleMerge, ObjectPairs, Path
 from coterie._serialization.settings.named import pair_unnamed
 from coterie._serialization.settings.snapshots import Snapshot
 from coterie._serialization.settings.watching import Watcher
-
-#: Ends each warning about settings.
-ADVICE = "Name what the workers need, as in settings=['module.NAME'], or give settings=False."
-#: Paths, by module.
-Paths = dict[str, set[Path]]
+from coterie.exceptions import ConfigError
 
 
 class Receiver:
-    """The named settings of one worker. It is also a finder on `sys.meta_path`, in order to notice imports."""
+    """The settings of one worker. It is also a finder on `sys.meta_path`, in order to notice imports."""
 
-    def __init__(self, snapshot: Snapshot, remedy: str) -> None:
+    def __init__(self, snapshot: Snapshot, remedy: str, expected: Expected | None = None) -> None:
         self._snapshot = snapshot
-        self._remedy = remedy if snapshot.scope.is_named else f"{remedy} {ADVICE}"
+        self._remedy = remedy
+        self._comparison = None if expected is None else Comparison(expected)
+        #: The error about an import during the current call, which may have caught it.
+        self.refusal: ConfigError | None = None
         # What was last applied. Only what the program changes afterwards replaces the worker's values.
         self._applied: dict[str, Description] = {}
         self._libraries: dict[str, dict[str, Description]] = {}
@@ -44,11 +44,10 @@ class Receiver:
         self._is_initialized = False
         self._has_setup_failed = False
         self._has_news = False
-        self._problems: dict[str, str] = {}
+        self._problems: list[str] = []
+        # Why the settings of a module cannot be applied. An initializer may still remove the cause.
+        self._obstacles: dict[str, str] = {}
         self._watcher = Watcher(snapshot.scope._replace(is_named=False))
-        self._is_bound = False
-        # The doubts about values that were handled all the same. Each is reported once.
-        self._notices: list[str] = []
         self._reported: set[str] = set()
         self._thread = threading.local()
         # The threads that run the code of a module.
@@ -60,8 +59,10 @@ class Receiver:
         self._applied = dict(self._snapshot.modules)
         self._libraries = dict(self._snapshot.libraries)
 
-    def update(self, snapshot: Snapshot) -> None:
+    def update(self, snapshot: Snapshot, expected: Expected | None) -> None:
         """Apply a newer snapshot."""
+        if self._comparison is not None and expected is not None:
+            self._comparison.update(expected)
         earlier = self._snapshot.environment
         for name in earlier.keys() - snapshot.environment.keys():
             os.environ.pop(name, None)
@@ -83,10 +84,31 @@ class Receiver:
         try:
             yield
             self._has_news |= is_news
-            if not is_nested:
+            if not is_nested and self._has_news:
                 self._apply()
+                self._check()
         finally:
             self._thread.is_importing = is_nested
+
+    def _check(self) -> None:
+        """Raise `ConfigError` if this process lacks a setting, or if a global differs from the program's."""
+        if not self._is_initialized:
+            return
+        modules = self._list_uncompared()
+        try:
+            if self._comparison is not None:
+                self._comparison.check(modules)
+            if self._obstacles:
+                raise ConfigError(f"{'; '.join(dict.fromkeys(self._obstacles.values()))}. {self._remedy}")  # noqa: TRY301 - one place notes each refusal
+        except ConfigError as error:
+            if self._comparison is not None:
+                self._comparison.forget_refused(modules)
+            self._has_news = True
+            self.refusal = error
+            raise
+
+    def _list_uncompared(self) -> list[str]:
+        return list(filter(self._is_imported, self._comparison.list_pending() if self._comparison else ()))
 
     def run_import(self, execute: Callable[[], object]) -> None:
         """Run a module's code. The program has run it too, so the copied values have its changes already."""
@@ -121,7 +143,9 @@ class Receiver:
         with self.importing():
             pass
         before = {name: read_parts(sys.modules[name]) for name in self._compared}
-        yield
+        comparison = self._comparison
+        with comparison.initializing(self._list_uncompared()) if comparison else contextlib.nullcontext():
+            yield
         self._watcher.take_changed()
         for module, earlier in before.items():
             variables = read_parts(sys.modules[module]).items()
@@ -132,7 +156,6 @@ class Receiver:
             self._is_initialized = True
             self._withheld.clear()
             self._compared.intersection_update(self._applied)
-            self._watch_caches([])
         self.set_up_frameworks()
 
     def set_up_frameworks(self) -> None:
@@ -141,45 +164,24 @@ class Receiver:
             try:
                 with self.importing(is_news=False):
                     set_up_django()
-            except Exception as error:  # noqa: BLE001 - only work that needs Django is to fail
+            except Exception as error:  # only work that needs Django is to fail
+                if error is self.refusal:
+                    raise
                 self._has_setup_failed = True
-                self._problems["django"] = f"Workers cannot load Django's apps ({error!r}). {self._remedy}"
-
-    def is_bound(self) -> bool:
-        """Return whether this process holds something that `update` cannot undo, such as the entries of a cache."""
-        return self._is_bound
+                self._problems.append(f"Workers cannot load Django's apps ({error!r}). {self._remedy}")
 
     def take_problems(self) -> list[str]:
-        """Return a sentence for each module whose settings have been left out since the last call."""
-        return [self._problems.pop(name) for name in list(self._problems)]
-
-    def take_notices(self, *, check_now: bool = False) -> list[str]:
-        """Return a sentence for each new doubt about a value. Call this after each call or job.
-
-        The values are checked only from time to time. `check_now` adds a check, which does not postpone the next.
-        """
-        if check_now:
-            self._check_calls()
-        elif self._watcher.is_due():
-            with self._watcher.checking():
-                self._check_calls()
-        notices = self._notices + [each for each in self._snapshot.notices if each not in self._reported]
-        self._reported.update(notices)
-        self._notices = []
-        return notices
+        """Return the warnings about settings that are new since the last call."""
+        problems = [each for each in (*self._problems, *self._snapshot.notices) if each not in self._reported]
+        self._reported.update(problems)
+        return problems
 
     def _check_calls(self) -> None:
         if not self._executing:  # another thread's import may have made the changes
             self._watcher.take_changed()
 
-    def _watch_caches(self, modules: Iterable[object]) -> None:
-        """Note the sizes of the caches that bind this process. With named settings, none does."""
-
     def _apply(self) -> None:
-        if not self._has_news:
-            return
         self._has_news = False
-        self.is_bound()  # before the copies change the sizes
         # Unpickling a value can import more modules.
         while pending := [name for name in self._find_imported() if name not in self._compared]:
             self._compared.update(pending)
@@ -188,12 +190,9 @@ class Receiver:
                 try:
                     self._apply_modules(changed)
                     self._watcher.take_changed()  # one copy may have changed an earlier one
-                except Exception as error:  # noqa: BLE001 - the calls may need none of these settings
-                    self._problems[""] = (
-                        f"Workers cannot take over the globals of {', '.join(changed)} ({error!r}). {self._remedy}"
-                    )
-            with contextlib.suppress(Exception):  # an unusual object may refuse to be inspected
-                self._watch_caches(sys.modules[name] for name in pending)
+                except Exception as error:  # noqa: BLE001 - whatever a user's class raises
+                    reason = f"workers cannot take over the settings of {', '.join(changed)} ({error!r})"
+                    self._obstacles |= dict.fromkeys(changed, reason)
         for name, values in self._snapshot.libraries.items():
             is_due = self._is_imported(name) and values != self._libraries.get(name)
             if is_due and (self._is_initialized or not awaits_configuration(name)):
@@ -210,34 +209,20 @@ class Receiver:
         )
 
     def _apply_modules(self, names: list[str]) -> None:
-        scope = self._snapshot.scope
-        describer = Describer(scope, WorkerNamespace() if scope.is_named else None)
-        kept, disputed = self._find_kept(names, describer)
-        for name, merge in self._plan_merges(names, kept, describer):
+        for name, merge in self._plan_merges(names):
             wanted = self._snapshot.modules[name]
-            self._problems.pop(name, None)
-            merge.obstacles += disputed.get(name, ())
+            self._obstacles.pop(name, None)
             if merge.obstacles:
-                withheld = [wanted]
-                if disputed.get(name) or merge.needs_warning():
-                    self._report(name, merge.obstacles, merge.changes)
+                self._report(name, merge.obstacles)
+                self._withheld.update(each.address for each in wanted.walk() if each.address)
             else:
-                self._commit(name, merge)
+                merge.commit()
+                self._watcher.add_copies([(name, *path) for path in merge.changes], merge.originals)
                 self._applied[name] = wanted
-                roots = {path[0] for path in kept.get(name, ())}
-                withheld = [each for key, each in (wanted.parts or {}).items() if key in roots]
-            self._withheld.update(each.address for root in withheld for each in root.walk() if each.address)
 
-    def _commit(self, module: str, merge: ModuleMerge) -> None:
-        merge.commit()
-        self._is_bound |= merge.hides_definition
-        self._watcher.add_copies([(module, *path) for path in merge.changes], merge.originals)
-
-    def _plan_merges(
-        self, names: list[str], kept: Paths, describer: Describer
-    ) -> Iterator[tuple[str, ModuleMerge]]:
+    def _plan_merges(self, names: list[str]) -> Iterator[tuple[str, ModuleMerge]]:
         modules = self._snapshot.modules
-        object_pairs = ObjectPairs(describer)
+        object_pairs = ObjectPairs(Describer(self._snapshot.scope, WorkerNamespace()))
         pair_unnamed(self._snapshot.unnamed, object_pairs)
         for name in self._find_imported():
             # Pair the module itself, even if a variable of an earlier one holds it, as after a circular import.
@@ -245,12 +230,9 @@ class Receiver:
             object_pairs.pair_unchanged(modules[name], sys.modules[name], self._applied.get(name))
         for name in names:
             initialized = {(each,) for each in self._initialized.get(name, ())}
-            merge = self._create_merge(object_pairs, name, kept.get(name, set()) | initialized)
+            merge = ModuleMerge(object_pairs, initialized, self._withheld)
             merge.add(modules[name], sys.modules[name], self._find_earlier(name))
             yield name, merge
-
-    def _create_merge(self, object_pairs: ObjectPairs, module: str, kept: set[Path]) -> ModuleMerge:  # noqa: ARG002 - subclasses need it
-        return ModuleMerge(object_pairs, kept, self._withheld)
 
     def _find_earlier(self, module: str) -> Description | None:
         """Return what was last applied. Of a named setting that has changed since, nothing stays as the worker has it."""
@@ -262,10 +244,6 @@ class Receiver:
             name: each if each == wanted.get(name) else None for name, each in (earlier.parts or {}).items()
         }
         return earlier._replace(parts=parts)
-
-    def _find_kept(self, names: list[str], describer: Describer) -> tuple[Paths, Paths]:  # noqa: ARG002 - subclasses need them
-        """Return what this process must set up itself, and the part of that which may also hold a setting."""
-        return {}, {}
 
     def _apply_library(self, name: str, values: dict[str, Description]) -> None:
         accessor = ACCESSORS[name]
@@ -283,23 +261,21 @@ class Receiver:
         except Exception:  # noqa: BLE001 - whatever the library raises
             left_out = set(changed)
         self._libraries[name] = values
+        self._obstacles.pop(name, None)
         if left_out:
-            self._report(name, [(key,) for key in left_out], [])
+            self._report(name, [(key,) for key in left_out])
 
-    def _report(self, module: str, obstacles: list[Path], changes: list[Path]) -> None:
-        place = "the script" if module == "__main__" else f"the module {module}"
-        self._problems[module] = (
-            f"Workers do not see the program's changes to {_join_names(obstacles + changes)} in {place}, because "
-            f"they cannot get a copy of {_join_names(obstacles)} (not plain data, too large, or set up once). {self._remedy}"
-        )
+    def _report(self, module: str, obstacles: list[Path]) -> None:
+        names = ", ".join(sorted({f"{module}.{path[0]}" for path in obstacles}))
+        self._obstacles[module] = f"workers cannot get a copy of {names}"
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         """Return what the other finders do, with a loader that applies the settings if the module has any."""
-        if not (
-            name in self._snapshot.modules or name in self._snapshot.libraries or self._snapshot.is_own(name)
-        ):
+        snapshot = self._snapshot
+        is_copied = name in snapshot.modules or name in snapshot.libraries
+        if not (is_copied or snapshot.is_own(name) or name in (self._comparison or ())):
             return None
         finders = [
             each for each in sys.meta_path[sys.meta_path.index(self) + 1 :] if hasattr(each, "find_spec")
@@ -328,7 +304,3 @@ class _Loader:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._loader, name)
-
-
-def _join_names(paths: list[Path]) -> str:
-    return ", ".join(sorted({str(path[0]) for path in paths}))

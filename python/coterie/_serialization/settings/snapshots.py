@@ -24,7 +24,7 @@ from coterie._serialization.settings.named import (
     find_unnamed_generators,
 )
 
-#: The most that is sent of a library's settings, or of a variable that the source changes by name.
+#: The most that is sent of a library's settings.
 BYTES_MAX = 64 << 20
 # The packages that count as the program's even if they are installed.
 _packages: set[str] = set()
@@ -48,8 +48,6 @@ class Snapshot(NamedTuple):
     unnamed: Identities | None = None
     #: The program's modules, but the script.
     own_modules: frozenset[str] = frozenset()
-    #: The `Analysis` of the automatic mode.
-    analysis: Any = None
     #: The warnings about the names. A worker returns them with its own.
     notices: tuple[str, ...] = ()
 

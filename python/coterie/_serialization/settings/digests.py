@@ -1,0 +1,323 @@
+"""Digests of a module's globals, which are the same in all processes that have the same values.
+
+Data counts whole. Of a library's object that cannot be pickled, such as a client, the public attributes count.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import gc
+import hashlib
+import itertools
+import logging
+import marshal
+import operator
+import pickle
+import re
+import sys
+from collections.abc import Iterable, Mapping
+from contextvars import ContextVar
+from types import BuiltinFunctionType, FunctionType, ModuleType, SimpleNamespace
+from typing import Any
+
+from coterie._base.inspection.objects import read_namespace, stored_attributes
+from coterie._base.inspection.origins import is_user_code
+from coterie._serialization import introspection
+from coterie._serialization.fingerprints import ATOMS, is_generator
+from coterie._serialization.settings.descriptions import (
+    DEFINITIONS,
+    Describer,
+    Scope,
+    is_constant,
+    is_filled_getter,
+    is_resource,
+    is_standard,
+    list_cached,
+    name_kind,
+    read_parts,
+)
+from coterie.exceptions import ConfigError
+
+#: The digest of each global of a module. None stands for a global that is not compared.
+Digests = dict[str, bytes | None]
+#: Follows the name of a cached function without parameters, as the key of its result.
+RESULT = "()"
+
+# A longer container is first tried as a whole, which is many times faster than visiting its items.
+_LENGTH_MAX = 256
+# How many objects of libraries, one inside the other, count with their public attributes.
+_NESTING_MAX = 3
+_NAMES_SHOWN = 20
+# Begins the digest of a function, a class or a module.
+_DEFINITION = b"def "
+_CONTAINERS = (dict, list, tuple, set, frozenset)
+# The newest format that writes equal data as equal bytes, whichever objects are shared or interned.
+_MARSHAL_VERSION = 2
+
+
+def digest_module(module: str, names: Iterable[str] | None = None, scope: Scope | None = None) -> Digests:
+    """Return the digests of an imported module's globals, or of those of `names` that it has."""
+    return _Summarizer(scope or Scope(), module).digest_globals(names)
+
+
+def find_differences(module: str, ours: Digests, theirs: Digests) -> list[str]:
+    """Return the full names of the globals that differ between the program, which is `ours`, and a worker."""
+    names = []
+    for name in ours | theirs:
+        digests = [each[name] for each in (ours, theirs) if name in each]
+        if None in digests or ours.get(name) == theirs.get(name):
+            continue
+        # A reload leaves old definitions behind, and a worker that needs one fails by itself.
+        if len(digests) == 2 or not (name.endswith(RESULT) or (digests[0] or b"").startswith(_DEFINITION)):
+            names.append(f"{module}.{name.removesuffix(RESULT)}")
+    return list(dict.fromkeys(names))
+
+
+def create_refusal(names: Iterable[str]) -> ConfigError:
+    """Return the error for globals that differ."""
+    listed = sorted(set(names))
+    more = f" and {len(listed) - _NAMES_SHOWN} more" if len(listed) > _NAMES_SHOWN else ""
+    return ConfigError(
+        f"the workers import your modules again, and these globals then differ from the program's: "
+        f"{', '.join(listed[:_NAMES_SHOWN])}{more}. Name those that the workers need from the program, as in "
+        "settings=['module.NAME'], or give settings=[] if none matters. Leave out what each process must have for "
+        "itself, such as connections, buffers, and flags that say that something is set up."
+    )
+
+
+class Digester:
+    """Digests modules again and again. A module of plain data costs little while it holds the same objects."""
+
+    def __init__(self, scope: Scope | None = None) -> None:
+        self.scope = scope or Scope()
+        # For each module: its digests, what has read it, and the objects that it held.
+        self._cache: dict[str, tuple[Digests, _Summarizer, list[object]]] = {}
+
+    def digest_module(self, module: str) -> Digests:
+        """Return the digests of an imported module's globals."""
+        if cached := self._cache.get(module):
+            digests, summarizer, held = cached
+            current = summarizer.list_held()
+            if len(current) == len(held) and all(map(operator.is_, current, held)):
+                return digests
+            del self._cache[module]
+        summarizer = _Summarizer(self.scope, module)
+        digests = summarizer.digest_globals(None)
+        if summarizer.is_plain:
+            self._cache[module] = digests, summarizer, summarizer.list_held()
+        return digests
+
+
+class _Summarizer:
+    """Turns the globals of one module into built-in data that holds no address."""
+
+    def __init__(self, scope: Scope, module: str) -> None:
+        self._scope = scope
+        self._module = module
+        #: The containers that were read, and whether nothing can change unless the objects in one of them do.
+        self.containers: list[Any] = [vars(sys.modules[module])]
+        self._dicts: list[dict[Any, Any]] = []
+        self.is_plain = True
+        # The objects of the current global, numbered so that a cycle ends. This also keeps their addresses unique.
+        self._seen: dict[int, tuple[object, object]] = {}
+        self._nesting = 0
+        self._variables: dict[str, Any] = {}
+        self._names: dict[int, str] | None = None
+
+    def list_held(self) -> list[object]:
+        """Return the objects that the containers hold now. The garbage collector omits keys that are text."""
+        return [
+            sys.modules[self._module],
+            *gc.get_referents(*self.containers),
+            *itertools.chain(*self._dicts),
+        ]
+
+    def digest_globals(self, names: Iterable[str] | None) -> Digests:
+        variables = self.containers[0].copy()
+        if names is not None:
+            variables = {name: variables[name] for name in names if name in variables}
+        self._variables = variables
+        digests: Digests = {}
+        for name, value in variables.items():
+            kind = type(value)
+            if type(name) is not str or name.startswith(("__", "@")):  # Python's and pytest's
+                continue
+            if kind in ATOMS:
+                digests[name] = _hash(value)
+            elif kind is FunctionType and not value.__closure__:
+                digests[name] = _DEFINITION + _name_function(value).encode()
+            elif self._is_exempt(name, value):
+                digests[name] = None
+            else:
+                digests[name] = (_DEFINITION if issubclass(kind, DEFINITIONS) else b"") + self._digest(value)
+                if kind is introspection.Cached and value.__module__ == self._module:
+                    self.is_plain = False
+                    if is_filled_getter(value) and self._is_settable(value()):
+                        digests[name + RESULT] = self._digest(value())
+        return digests
+
+    def _is_exempt(self, name: str, value: object) -> bool:
+        if type(value) is ModuleType:  # a worker imports only the submodules that it needs
+            return value is sys.modules.get(f"{self._module}.{name}")
+        packages = itertools.accumulate(str(type(value).__module__).split("."), "{}.{}".format)
+        owners = (sys.modules.get(each) for each in packages if each != self._module)
+        if any(read_namespace(each).get(name) is value for each in owners):
+            return not self._is_own(
+                type(value)
+            )  # a library's own state, as after `from django.apps import apps`
+        # Django fills in this dict at its first use, and its settings reach the workers in any case.
+        return name == "DATABASES" and "django.conf" in sys.modules
+
+    def _is_settable(self, value: object) -> bool:
+        return type(value) in (dict, list, set) or (self._is_own(type(value)) and not is_resource(value))
+
+    def _digest(self, value: object) -> bytes:
+        self._seen = {}
+        self._nesting = 0
+        try:
+            summary = self._summarize(value)
+        except Exception:  # noqa: BLE001 - an unusual object may refuse to be inspected, or be nested too deeply
+            self.is_plain = False
+            summary = name_kind(value), Describer(self._scope).describe_copy(value).digest
+        return _hash(summary)
+
+    def _summarize(self, value: Any) -> object:
+        kind = type(value)
+        if kind in ATOMS:
+            return value
+        if seen := self._seen.get(id(value)):
+            return seen[1]
+        self._seen[id(value)] = value, ...  # for the parts that refer back to the object
+        summary = self._summarize_items(value) if kind in _CONTAINERS else self._summarize_object(value)
+        # A digest, because an object may be reached on very many paths.
+        digest = (_hash(summary),)
+        self._seen[id(value)] = value, digest
+        return digest
+
+    def _summarize_items(self, value: Any) -> object:
+        if value is sys.modules or (type(value) is dict and "__builtins__" in value):
+            return "namespace"
+        if len(value) > _LENGTH_MAX:
+            self.is_plain = False
+            with contextlib.suppress(ValueError, TypeError):  # it holds more than built-in data
+                return _hash({key: value[key] for key in sorted(value)} if type(value) is dict else value)
+        self.containers.append(value)
+        summarize = self._summarize
+        # The order of a set differs between processes, and so does that of a dict that was filled from one.
+        if isinstance(value, dict):
+            self._dicts.append(value)
+            return {(summarize(key), summarize(each)) for key, each in list(dict.items(value))}, "dict"
+        if isinstance(value, (set, frozenset)):
+            return set(map(summarize, list(value)))
+        return [isinstance(value, list), *map(summarize, value)]
+
+    def _summarize_object(self, value: Any) -> object:  # noqa: C901, PLR0911 - one for each kind of object
+        kind = type(value)
+        if kind is FunctionType:
+            if not (
+                value.__closure__ and self._scope.has_module(introspection.module_name(value.__globals__))
+            ):
+                return _name_function(value)
+            self.containers += value.__closure__
+            return _name_function(value), self._summarize(read_parts(value))
+        if issubclass(kind, type):
+            return name_kind(value), {
+                (name, self._summarize(each)) for name, each in self._read_class(value).items()
+            }
+        if issubclass(kind, (ModuleType, introspection.Cached)):
+            return name_kind(value)
+        if issubclass(kind, (logging.Logger, enum.Enum)) or kind is BuiltinFunctionType:
+            return name_kind(value), getattr(value, "name", None) or getattr(value, "__name__", repr(value))
+        if kind is re.Pattern:
+            return value.pattern, value.flags
+        if any("__class__" in vars(each) for each in kind.__mro__[:-1]):
+            return name_kind(value)  # a proxy, which would load its target
+        self.is_plain = self.is_plain and is_constant(value)
+        if is_generator(value):
+            return pickle.dumps(value)
+        if kind is ContextVar:
+            return self._summarize(read_parts(value))
+        if issubclass(kind, _CONTAINERS):
+            attributes = stored_attributes(value) if self._is_own(kind) else None
+            return name_kind(value), self._summarize_items(value), self._summarize(attributes)
+        if kind is SimpleNamespace or all(map(self._is_own_or_plain, kind.__mro__)):
+            return name_kind(value), self._find_name(value), self._summarize(stored_attributes(value))
+        return name_kind(value), self._summarize_foreign(value)
+
+    def _find_name(self, value: object) -> str | None:
+        """Return the first global that holds an object which only equals itself, such as a sentinel."""
+        if type(value).__eq__ is not object.__eq__:
+            return None
+        if self._names is None:
+            self._names = {id(each): name for name, each in reversed(self._variables.items())}
+        return self._names.get(id(value))
+
+    def _summarize_foreign(self, value: object) -> object:
+        """Summarize an object of which a library manages at least a part."""
+        kind = type(value)
+        if kind.__module__.startswith("coterie."):
+            return None  # a handle, whose state is elsewhere
+        whole = Describer(self._scope._replace(skips_cached=True)).describe_copy(value).digest
+        if whole is not None or self._nesting == _NESTING_MAX:
+            return whole
+        if self._nesting and is_resource(value):  # it changes with each use, except for its address
+            return self._summarize(read_namespace(value).get("url"))
+        self._nesting += 1
+        summary = self._summarize(_read_options(value))
+        self._nesting -= 1
+        return summary
+
+    def _read_class(self, kind: type) -> dict[str, object]:
+        """Return the attributes of a class of this module, without what a library's base class has put there."""
+        if kind.__module__.replace("__mp_main__", "__main__") != self._module:
+            return {}
+        self.containers += gc.get_referents(vars(kind))  # the dict behind the proxy
+        is_plain = all(map(self._is_own_or_plain, kind.__mro__[1:]))
+        return {
+            name: each
+            for name, each in vars(kind).copy().items()
+            if not name.startswith(("__", "_abc_"))
+            and (is_plain or (name[0] != "_" and (type(each) in ATOMS or type(each) in _CONTAINERS)))
+            and (type(each) is FunctionType or not hasattr(type(each), "__get__"))
+        }
+
+    def _is_own(self, kind: type) -> bool:
+        return kind.__module__.partition(".")[0] in self._scope.packages or is_user_code(kind)
+
+    def _is_own_or_plain(self, kind: type) -> bool:
+        return kind is object or kind.__name__ in ("ABC", "Generic", "Protocol") or self._is_own(kind)
+
+
+def _read_options(value: object) -> dict[str, Any]:
+    """Return an object's public attributes. Outside the standard library, a property's private one counts too."""
+    kind = type(value)
+    ignored = {
+        "pid",
+        *list_cached(kind),
+    }  # a pool of connections notes its process, in order to notice a fork
+    return {
+        name: each
+        for name, each in stored_attributes(value).items()
+        if name not in ignored
+        and (
+            name[:1] != "_"
+            or (
+                not is_standard(kind)
+                and getattr(getattr(kind, name[1:], None), "fset", None) is not None
+                and each is not None
+                and (type(each).__eq__ is not object.__eq__ or isinstance(each, Mapping))
+            )
+        )
+    }
+
+
+def _name_function(function: FunctionType) -> str:
+    module = str(function.__globals__.get("__name__")).replace("__mp_main__", "__main__")
+    code = function.__code__
+    # Only its line tells one lambda from another.
+    return f"{module}.{code.co_qualname}:{code.co_firstlineno if code.co_name == '<lambda>' else ''}"
+
+
+def _hash(summary: Any) -> bytes:
+    return hashlib.sha256(marshal.dumps(summary, _MARSHAL_VERSION)).digest()[:16]

@@ -1,0 +1,207 @@
+"""Without `settings=`, workers that import the program's modules refuse to work if a global differs."""
+
+import json
+
+import pytest
+
+from support.programs import run_python
+from support.serialization.settings_programs import RUNNERS, install, run_program
+
+pytestmark = pytest.mark.slow
+
+CONNECT = "db = None\nready = False\ndef connect():\n global db, ready\n db = sqlite3.connect(':memory:')\n ready = True"
+ATTEMPT = """
+def attempt(**options):
+    try: return run(**options)
+    except coterie.ConfigError as error: return str(error).partition("program's: ")[2].partition(". ")[0] or error
+"""
+# The source of a global `it`, and a change to it.
+CHANGES = {
+    "number": ("it = 1", "number.it = 1.0"),
+    "nested": ("it = {'a': [1]}", "nested.it['a'].append(2)"),
+    "renamed_key": ("it = {'a': 1}", "renamed_key.it['b'] = renamed_key.it.pop('a')"),
+    "table": ("it = list(range(100_000))", "table.it[77_777] = 0"),
+    "matrix": ("import numpy\nit = numpy.zeros(500_000)", "matrix.it[77] = 1"),
+    "attribute": ("class it: rate = 1", "attribute.it.rate = 2"),
+    "locked": ("class C: pass\nit = C(); it.lock, it.me = threading.Lock(), [it]", "locked.it.a = 2"),
+    "sentinel": ("A, B = object(), object()\nit = A", "sentinel.it = sentinel.B"),
+    "patched": ("def it(): pass", "patched.it = lambda: 1"),
+    "closure": ("def make(d): return lambda: d\nit = make({})", "closure.it()['a'] = 1"),
+    "cached": ("@functools.cache\ndef it(): return {'a': 1}", "cached.it()['a'] = 2"),
+    "connection": ("it = None", "connection.it = sqlite3.connect(':memory:')"),
+    "added": ("", "added.it = 1"),
+    "client": ("import web\nit = web.Client()", "client.it.headers['a'] = 1"),
+}
+UNCHANGED = """
+import web
+log, lock, db, client = logging.getLogger("shop"), threading.Lock(), sqlite3.connect(":memory:"), web.Client()
+WORDS = {"a", "b", "c", "d", ("e", 1)}
+INDEX = {word: [] for word in WORDS}
+LARGE = {str(number) for number in range(1000)}
+ROOT, PATTERN, RANDOM = pathlib.Path("a"), re.compile("a"), random.Random(1)
+class Mode(enum.Enum): FAST = 1
+@dataclasses.dataclass
+class Options: mode: Mode = Mode.FAST
+@functools.cache
+def options(): return Options()
+@functools.cache
+def square(number): return number * number
+def look():
+    client.send(); db.execute("select 1"); log.debug(str(ROOT))
+    return square(options().mode.value)
+"""
+WEB = """
+class Client:
+    def __init__(self): self.headers, self._sent = {}, 0
+    def send(self): self._sent += 1
+    def close(self): pass
+"""
+
+
+def test_each_kind_of_change_is_refused_by_its_name(runner, tmp_path):
+    install(tmp_path, "web.py", WEB)
+    modules = {name: source for name, (source, _) in CHANGES.items()}
+    changes = "\n".join(change for _, change in CHANGES.values())
+    shop = f"import {', '.join(CHANGES)}\ndef look(): return 1"
+    definitions = f"import {', '.join(CHANGES)}\nfrom shop import look\n{ATTEMPT}"
+    main = f"print(attempt())\n{changes}\nprint(attempt())\nprint(attempt(settings=[]))"
+    outputs = run_program(tmp_path, runner, definitions, main, shop=shop, **modules)
+    assert outputs == (f"1\n{', '.join(f'{name}.it' for name in sorted(CHANGES))}\n1\n", "")
+
+
+def test_a_program_that_only_uses_its_globals_needs_no_argument(runner, tmp_path):
+    install(tmp_path, "web.py", WEB)
+    outputs = run_program(
+        tmp_path, runner, "from shop import look", "print(look(), run(), run())", shop=UNCHANGED
+    )
+    assert outputs == ("1 1 1\n", "")
+
+
+def test_a_module_that_workers_do_not_import_may_differ(tmp_path):
+    main = "import other\nother.RATE = 2\nprint(run())"
+    assert run_program(tmp_path, "joblib", "def look(): return 1", main, other="RATE = 1") == ("1\n", "")
+
+
+def test_what_the_calls_change_in_a_worker_is_no_difference(tmp_path):
+    shop = "SEEN = []\ndef look(): SEEN.append(1)"
+    main = "for number in range(4): os.environ['ROUND'] = str(number); run()"
+    assert run_program(tmp_path, "joblib", "from shop import look", main, shop=shop) == ("", "")
+
+
+def test_each_import_inside_a_call_is_refused(runner, tmp_path):
+    look = """
+def look():
+    for _ in range(2):
+        try: import shop
+        except coterie.ConfigError: continue
+        pathlib.Path("ran").touch()
+    import shop
+"""
+    main = """
+        import shop
+        shop.RATE = 2
+        try: run()
+        except coterie.CoterieError as error: print("shop.RATE" in str(error))
+    """
+    output, _ = run_program(tmp_path, runner, look, main, shop="RATE = 1")
+    assert (output, (tmp_path / "ran").exists()) == ("True\n", False)
+
+
+def test_an_initializer_may_set_up_what_the_program_has(runner, tmp_path):
+    shop = f"{CONNECT}\ndef look(): return ready"
+    definitions = "from shop import look, connect as begin"
+    assert run_program(tmp_path, runner, definitions, "begin(); print(run())", shop=shop) == ("True\n", "")
+
+
+def test_a_librarys_global_that_the_program_assigns_is_compared(runner, tmp_path):
+    install(tmp_path, "vendor.py", "key = _mode = None\ndef configure(mode):\n global _mode\n _mode = mode")
+    main = "vendor.key = 1\nvendor.configure(2)\nprint(attempt(), attempt(settings=['vendor.key']))"
+    outputs = run_program(tmp_path, runner, f"import vendor\ndef look(): return vendor.key\n{ATTEMPT}", main)
+    assert outputs == ("vendor._mode, vendor.key 1\n", "")
+
+
+def test_of_the_script_only_the_globals_that_its_functions_use_are_compared(tmp_path):
+    main = "RATE = UNUSED = 2\nprint(attempt(), attempt(settings=['__main__.RATE']))"
+    outputs = run_program(tmp_path, "jobs", f"RATE = UNUSED = 1\ndef look(): return RATE\n{ATTEMPT}", main)
+    assert outputs == ("__main__.RATE 2\n", "")
+
+
+def test_the_environment_and_libraries_options_need_no_name(runner, tmp_path):
+    look = "def look(): return os.environ['SHOP'], decimal.getcontext().prec, logging.getLogger('a').level"
+    main = """
+        os.environ["SHOP"] = "a"
+        decimal.getcontext().prec = 3
+        logging.getLogger("a").setLevel(10)
+        import json
+        print(json.dumps(run()))
+    """
+    assert json.loads(run_program(tmp_path, runner, look, main)[0]) == ["a", 3, 10]
+
+
+def test_workers_start_clean_on_request(runner, tmp_path):
+    main = """
+        shop.ROWS.append(1)
+        print(run(settings=False))
+        try: run(settings=False, fork=True)
+        except coterie.ConfigError: print("refused")
+    """
+    outputs = run_program(
+        tmp_path, runner, "import shop\ndef look(): return shop.ROWS", main, shop="ROWS = []"
+    )
+    assert outputs == ("[]\nrefused\n", "")
+
+
+def test_workers_run_the_new_code_after_a_reload(runner, tmp_path):
+    main = """
+        import importlib
+        print(run())
+        pathlib.Path("shop.py").write_text("K = 50\\ndef get(): return K + 1")
+        importlib.reload(shop)
+        print(run())
+    """
+    definitions = "import shop\ndef begin(): shop.get()\ndef look(): return shop.get()"
+    outputs = run_program(tmp_path, runner, definitions, main, shop="K = 1\ndef get(): return K")
+    assert outputs == ("1\n51\n", "")
+
+
+def test_an_installed_program_is_compared_too(runner, tmp_path):
+    install(tmp_path, "shop/config.py", "RATE = 1")
+    source = f"from . import config\ndef begin(): pass\ndef look(): return config.RATE\n{RUNNERS[runner]}"
+    install(tmp_path, "shop/__init__.py", f"{source}\ndef main():\n config.RATE = 2\n print(run())")
+    done = run_python(
+        "-c", "import sys; sys.path.append('site-packages'); import shop; shop.main()", cwd=tmp_path
+    )
+    assert (done.stdout, "shop.config.RATE" in done.stderr) == ("", True)
+
+
+@pytest.mark.requires(package="django")
+@pytest.mark.parametrize("setup", ["settings.configure()", "os.environ['DJANGO_SETTINGS_MODULE'] = 'conf'"])
+def test_workers_see_djangos_settings(runner, tmp_path, setup):
+    shop = "from django.conf import settings\nfrom django.apps import apps\ndef look(): return [settings.RATE, apps.ready]"
+    main = f"import django\n{setup}\ndjango.setup()\nsettings.RATE = 2\nprint(run())"
+    outputs = run_program(
+        tmp_path, runner, "from shop import look, settings", main, shop=shop, conf="RATE = 1"
+    )
+    assert outputs == ("[2, True]\n", "")
+
+
+def test_workers_log_to_the_programs_file_in_its_format(runner, tmp_path):
+    main = "logging.basicConfig(filename='log', format='<%(message)s>', level='INFO')\nrun()"
+    assert run_program(tmp_path, runner, "def look(): logging.info('ran')", main) == ("", "")
+    assert (tmp_path / "log").read_text().count("<ran>") == 1
+
+
+@pytest.mark.unix("fork")
+def test_workers_inherit_everything_on_request(runner, tmp_path):
+    shop = f"{CONNECT}\ndef look(): return ready and bool(db)"
+    main = "connect()\nprint(run(fork=True))"
+    assert run_program(tmp_path, runner, "from shop import *", main, shop=shop) == ("True\n", "")
+
+
+@pytest.mark.unix("fork")
+def test_a_module_that_cannot_be_imported_twice_gets_an_error_that_names_fork(runner, tmp_path):
+    shop = "os.mkdir('once')\ndef look(): return 1"
+    main = "print(attempt())\nprint(run(fork=True))"
+    output, _ = run_program(tmp_path, runner, f"from shop import look\n{ATTEMPT}", main, shop=shop)
+    error, result = output.splitlines()
+    assert ("FileExistsError" in error, "fork=True" in error, result) == (True, True, "1")
