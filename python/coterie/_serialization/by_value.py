@@ -76,7 +76,7 @@ class Pickler(pickler.Pickler):
         if isinstance(obj, (FunctionType, type)):
             if obj.__module__ == "__main__":
                 if self._main.has(obj):
-                    return (
+                    return self._main.reduce_known(obj) or (
                         NotImplemented
                         if introspection.has_its_name(obj)
                         else (inherited, (obj.__qualname__,))

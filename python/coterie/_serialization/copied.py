@@ -1,7 +1,7 @@
 """Sends the script's definitions by value to workers that have also imported them, as dask.bag does.
 
 The functions then see the globals that the script has set under its ``__main__`` guard. Imported objects are not
-copied: see `constants`.
+copied: see `constants`. A definition that cannot be copied is refused unless the worker has the same globals.
 """
 
 from __future__ import annotations
@@ -12,21 +12,31 @@ from types import FunctionType, SimpleNamespace
 from typing import Any, cast
 
 from coterie._base.borrowed import stdlib
-from coterie._base.warning import warn_caller
-from coterie._serialization import by_value
+from coterie._serialization import by_value, introspection
 from coterie._serialization.namespaces import WorkerNamespace
 from coterie._serialization.settings.constants import Constants
 from coterie._serialization.settings.descriptions import refuse_object
+from coterie._serialization.settings.digests import Digests, digest_module, find_differences
+from coterie.exceptions import ConfigError
+
+# In a worker: the globals that were the program's before a task ran, which may have changed them since.
+_compared: set[str] = set()
 
 
 class CopiedNamespace(WorkerNamespace):
-    """Leaves to the workers only those definitions that they have `imported`, and that cannot be copied."""
+    """Leaves to the workers only those definitions that they have `imported`, and that cannot be copied.
 
-    def __init__(self, imported: WorkerNamespace) -> None:
+    With `is_compared`, workers compare the globals that these definitions use.
+    """
+
+    def __init__(self, imported: WorkerNamespace, *, is_compared: bool = True) -> None:
         super().__init__()
         self._imported = imported
         self._is_copied: dict[FunctionType | type, bool] = {}
         self._constants = Constants(imported)
+        self._is_compared = is_compared
+        # Why each definition cannot be copied, and the digests of the globals that it uses.
+        self._uncopied: dict[FunctionType | type, tuple[str, Digests]] = {}
 
     def has(self, thing: FunctionType | type) -> bool:
         if not self._imported.has(thing):
@@ -34,6 +44,10 @@ class CopiedNamespace(WorkerNamespace):
         if thing not in self._is_copied:
             self._try_to_copy(thing)
         return not self._is_copied[thing]
+
+    def reduce_known(self, thing: FunctionType | type) -> tuple[Any, ...] | None:
+        is_due = self._is_compared and thing in self._uncopied
+        return (_compare_and_find, (thing.__qualname__, *self._uncopied[thing])) if is_due else None
 
     def reduce_sentinel(self, thing: object) -> tuple[Any, ...] | None:
         return self._constants.reduce(thing)
@@ -49,13 +63,23 @@ class CopiedNamespace(WorkerNamespace):
             )
         except Exception as error:  # noqa: BLE001 - whatever a user's class raises
             self._is_copied[thing] = False
-            warn_caller(
-                f"{thing.__qualname__} uses a global that cannot be sent to the workers ({error}). So it sees the "
-                "globals of their own import of the script, without the changes under `if __name__ == '__main__':`. "
-                "Pass such values as arguments."
-            )
+            functions = filter(introspection.is_of_main, introspection.reached(thing)[0])
+            names = {thing.__qualname__.partition(".")[0], *introspection.globals_of(functions, "LOAD_GLOBAL")}
+            self._uncopied[thing] = str(error), digest_module("__main__", names)
         else:
             self._is_copied |= attempt.is_copied
+
+
+def _compare_and_find(name: str, reason: str, digests: Digests) -> object:
+    """Return a definition of this worker's script, or raise `ConfigError` if one of its globals is not the program's."""
+    new = {key: each for key, each in digests.items() if key not in _compared}
+    if different := find_differences("__main__", new, digest_module("__main__", new)):
+        raise ConfigError(
+            f"{name} cannot be sent to the workers with its globals ({reason}), and their import of the script gives "
+            f"other values to {', '.join(sorted(different))}: pass these as arguments, or name them in settings=[…]"
+        )
+    _compared.update(new)
+    return introspection.inherited(name)
 
 
 class _Attempt(WorkerNamespace):

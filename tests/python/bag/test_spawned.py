@@ -35,9 +35,11 @@ def test_functions_see_the_globals_that_a_script_sets_under_its_guard(tmp_path: 
     assert output_of(tmp_path / "script.py") == "[10, 20] [(10, 1), (20, 1)]\n"
 
 
-def test_a_function_that_uses_a_connection_gets_the_workers_own_and_a_warning(tmp_path: Path) -> None:
+def test_a_function_that_uses_a_connection_gets_the_workers_own_unless_a_global_differs(tmp_path: Path) -> None:
     (tmp_path / "script.py").write_text(CONNECTION)
-    assert output_of(tmp_path / "script.py").startswith("True port uses a global that cannot be sent")
+    output = output_of(tmp_path / "script.py")
+    assert output.startswith("True\nport cannot be sent to the workers with its globals")
+    assert "other values to __main__.OFFSET:" in output
 
 
 def test_a_sentinel_that_the_script_has_imported_keeps_its_identity(tmp_path: Path) -> None:

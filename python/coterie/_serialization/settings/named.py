@@ -6,7 +6,7 @@ import logging
 import pickle
 import pkgutil
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from types import ModuleType
 from typing import Any
 
@@ -114,8 +114,8 @@ def describe_named(module: str, name: str, value: object, describer: LinkingDesc
     return descriptions
 
 
-def find_empty_names(names: tuple[str, ...]) -> Iterator[str]:
-    """Yield a warning for each name that selects nothing, unless one of its submodules is named too."""
+def refuse_empty_names(names: tuple[str, ...]) -> None:
+    """Raise `ConfigError` for a name that selects nothing, unless one of its submodules is named too."""
     for name in names:
         prefix = f"{name}."
         module, variables = _find_variables(name)
@@ -123,16 +123,16 @@ def find_empty_names(names: tuple[str, ...]) -> Iterator[str]:
         has_data = module != name or any(type(each) is not logging.Logger for each in variables.values())
         if has_data or any(each.startswith(prefix) for each in names):
             continue
-        remedy = "Name the module that holds the settings"
+        remedy = "Name the module that holds the settings, or leave the name out"
         if submodules := sorted(each for each in sys.modules.copy() if each.startswith(prefix)):
             remedy = f"A package does not include its submodules, so name those with settings: {', '.join(submodules)}"
-        yield f"settings names {name!r}, which has no data to copy. {remedy}."
+        raise ConfigError(f"settings names {name!r}, which has no data to copy. {remedy}.")
 
 
-def find_unnamed_generators(
+def refuse_unnamed_generators(
     names: tuple[str, ...], variables: dict[str, dict[str, Any]], scope: Scope
-) -> Iterator[str]:
-    """Yield a warning for each global with a random generator that is selected only through its module."""
+) -> None:
+    """Raise `ConfigError` for the globals with a random generator that are selected only through its module."""
     describer = Describer(scope._replace(is_named=False))  # otherwise it does not look for generators
     generators = {}
     for module, values in variables.items():
@@ -143,9 +143,8 @@ def find_unnamed_generators(
     # Functions such as `random.choice` are sent by name, so they use each worker's own generator.
     libraries = (read_namespace(sys.modules.get(name)) for name in ("random", "numpy.random"))
     functions = {id(each) for library in libraries for each in library.copy().values() if callable(each)}
-    for name, addresses in generators.items():
-        if addresses - named - functions:
-            yield (
-                f"All workers draw the same random numbers from their copies of {name}. "
-                f"In settings=[…], name only the other globals of its module, or add {name!r} if that is intended."
-            )
+    if unnamed := [name for name, addresses in generators.items() if addresses - named - functions]:
+        raise ConfigError(
+            f"all workers would draw the same random numbers from their copies of {', '.join(unnamed)}. "
+            "In settings=[…], name only the other globals of the module, or add these names if that is intended."
+        )

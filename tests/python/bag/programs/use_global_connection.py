@@ -1,19 +1,24 @@
 import multiprocessing
 import socket
-import warnings
 
-from coterie import bag
+from coterie import ConfigError, bag
 
 connection = socket.socket()
 connection.bind(("127.0.0.1", 0))
+OFFSET = 0
 
 
 def port(_):
-    return connection.getsockname()[1]
+    return connection.getsockname()[1] + OFFSET
 
 
 if __name__ == "__main__":
     multiprocessing.set_start_method("spawn")
-    with connection, warnings.catch_warnings(record=True) as caught:
+    with connection:
         [theirs] = bag.from_sequence([0]).map(port).compute(processes=1)
-        print(theirs != port(0), *(each.message for each in caught))
+        print(theirs != port(0))
+        OFFSET = 1
+        try:
+            bag.from_sequence([0]).map(port).compute(processes=1)
+        except ConfigError as error:
+            print(error)

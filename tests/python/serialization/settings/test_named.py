@@ -34,13 +34,13 @@ def look():
         flags.DRY_RUN = flags.OTHER = True
         other.RATE = decimal.getcontext().prec = 2
         os.environ["SHOP"] = "a"
-        values, *others = run(settings=["config", "flags.DRY_RUN"])
+        values, *others = run(settings=["config", "config.RANDOM", "flags.DRY_RUN"])
         print(values == look()[0] or values, others)
     """
     flags = "DRY_RUN = OTHER = False\nlock = threading.Lock()"
     output, errors = run_program(tmp_path, runner, look, main, config=CONFIG, flags=flags, other="RATE = 1")
     assert output == "True [True, False, 1, 'a', 2]\n"
-    assert errors.count("RuntimeWarning:") == errors.count("copies of config.RANDOM") == 1
+    assert not errors
 
 
 @pytest.mark.slow
@@ -185,7 +185,7 @@ def test_a_setting_that_cannot_be_pickled_is_refused(runner, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_name_that_selects_nothing_warns_unless_a_submodule_is_named(runner, tmp_path):
+def test_a_name_that_selects_nothing_is_refused_unless_a_submodule_is_named(runner, tmp_path):
     install(
         tmp_path, "shop/__init__.py", "import logging\n__version__ = '1'\nlog = logging.getLogger(__name__)"
     )
@@ -195,18 +195,19 @@ def test_a_name_that_selects_nothing_warns_unless_a_submodule_is_named(runner, t
         config.RATE = 2
         run(settings=["shop.log"])
         print(run(settings=["shop", "shop.config"]), run(settings=["shop", "shop.config.RATE"]))
-        print("so far no warning", file=sys.stderr)
-        print(run(settings=["shop", "helpers"]), run(settings=["shop", "helpers"]))
+        for name in ("shop", "helpers"):
+            try: run(settings=[name])
+            except coterie.ConfigError as error: print(error)
     """
     output, errors = run_program(tmp_path, runner, look, main, helpers="def add(): pass")
-    assert output == "2 2\n1 1\n"
-    assert errors.startswith("so far no warning")
-    assert "'helpers', which has no data to copy" in errors
-    assert re.search(r"'shop', which has no data to copy.*: shop\.config\.\n", errors)
+    assert output.startswith("2 2\n")
+    assert "'helpers', which has no data to copy" in output
+    assert re.search(r"'shop', which has no data to copy.*: shop\.config\.\n", output)
+    assert not errors
 
 
 @pytest.mark.slow
-def test_a_generator_warns_unless_it_is_named_itself(runner, tmp_path):
+def test_a_generator_is_refused_unless_it_is_named_itself(runner, tmp_path):
     config = """
 import numpy
 RATE = 1
@@ -219,17 +220,18 @@ def get(): return argparse.Namespace(rng=random.Random())
 get()
 """
     main = """
-        print(run(settings=["config"]) == config.rng.getstate()[1][1])
-        print("named:", file=sys.stderr)
-        run(settings=["config", *(f"config.{name}" for name in ("choice", "rng", "STREAMS", "Sampler", "get"))])
+        try: run(settings=["config"])
+        except coterie.ConfigError as error: print(error, file=sys.stderr)
+        names = [f"config.{name}" for name in ("choice", "rng", "STREAMS", "Sampler", "get")]
+        print(run(settings=["config", *names]) == config.rng.getstate()[1][1])
         run(settings=["config.RATE"])
     """
     look = "import config\ndef look(): return config.rng.getstate()[1][1]"
     output, errors = run_program(tmp_path, runner, look, main, config=config)
     assert output == "True\n"
-    names = re.findall(r"same random numbers from their copies of config\.(\w+)", errors)
+    names = re.findall(r"config\.(\w+)", errors)
     assert sorted(names) == ["STREAMS", "Sampler", "alias", "choice", "get", "rng"]
-    assert errors.endswith("named:\n")
+    assert errors.startswith("all workers would draw the same random numbers")
 
 
 @pytest.mark.slow
