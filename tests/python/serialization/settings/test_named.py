@@ -326,7 +326,6 @@ def test_a_change_of_a_held_constant_reaches_the_next_call(runner, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.requires(package="mpmath")
 def test_mpmaths_precision_arrives_whole(runner, tmp_path):
     look = "def look():\n from mpmath import mp\n return [mp.dps, str(mp.mpf(1) / 3)]"
     main = "import mpmath\nfor mpmath.mp.dps in (30, 20): print(run(settings=[]))"
