@@ -179,7 +179,6 @@ def _initialize(setup: WorkerSetup, worker: int) -> None:
         setup.draws.begin(worker, streams, is_complete=is_complete)
     with _receiving_settings(setup):
         initialized.initialize(setup.initializer_call, returns_by_value=setup.returns_by_value)
-    initialized.record().warn = setup.relay.warn
     if setup.draws is not None:
         initialized.watch_generators(setup.draws)
 

@@ -41,6 +41,7 @@ from coterie._serialization.introspection import (
 from coterie._serialization.namespaces import WorkerNamespace
 from coterie._serialization.reducing import Call, Reduced, Reducers, Take
 
+_DEFINITIONS = (FunctionType, type, introspection.Cached)
 _USES = ("LOAD_GLOBAL", "STORE_GLOBAL")
 # pickle does not call `reducer_override` for these.
 _CONTAINERS = (dict, frozenset, list, set, tuple)
@@ -72,11 +73,13 @@ class Pickler(pickler.Pickler):
         super().__init__(file, take, {**reducers, CodeType: _reduce_code}, override)
 
     def reduce(self, obj: Any) -> object:  # noqa: PLR0911 - one for each kind of object
+        if isinstance(obj, _DEFINITIONS) and (uncopied := self._main.reduce_uncopied(obj)):
+            return uncopied
         # Returning NotImplemented makes pickle send a function or class by name.
         if isinstance(obj, (FunctionType, type)):
             if obj.__module__ == "__main__":
                 if self._main.has(obj):
-                    return self._main.reduce_known(obj) or (
+                    return (
                         NotImplemented
                         if introspection.has_its_name(obj)
                         else (inherited, (obj.__qualname__,))
@@ -105,7 +108,9 @@ class Pickler(pickler.Pickler):
             return reduced
         if isinstance(thing, type) or thing not in self._sent:
             for function in introspection.reached(thing)[0]:
-                is_known = is_of_main(function) and self._main.has(function)
+                is_known = is_of_main(function) and (
+                    self._main.has(function) or self._main.reduce_uncopied(function)
+                )
                 (self._known if is_known else self._sent).add(function)
         if isinstance(thing, type):
             self._classes.append(thing)

@@ -39,18 +39,27 @@ class CopiedNamespace(WorkerNamespace):
         self._uncopied: dict[FunctionType | type, tuple[str, Digests]] = {}
 
     def has(self, thing: FunctionType | type) -> bool:
+        return self._is_left(thing) and not self.reduce_uncopied(thing)
+
+    def reduce_uncopied(self, thing: Any) -> tuple[Any, ...] | None:
+        if (
+            self._is_compared
+            and thing.__module__ == "__main__"
+            and self._is_left(thing)
+            and thing in self._uncopied
+        ):
+            return _compare_and_find, (thing.__qualname__, *self._uncopied[thing])
+        return None
+
+    def reduce_sentinel(self, thing: object) -> tuple[Any, ...] | None:
+        return self._constants.reduce(thing)
+
+    def _is_left(self, thing: FunctionType | type) -> bool:
         if not self._imported.has(thing):
             return False
         if thing not in self._is_copied:
             self._try_to_copy(thing)
         return not self._is_copied[thing]
-
-    def reduce_known(self, thing: FunctionType | type) -> tuple[Any, ...] | None:
-        is_due = self._is_compared and thing in self._uncopied
-        return (_compare_and_find, (thing.__qualname__, *self._uncopied[thing])) if is_due else None
-
-    def reduce_sentinel(self, thing: object) -> tuple[Any, ...] | None:
-        return self._constants.reduce(thing)
 
     def _try_to_copy(self, thing: FunctionType | type) -> None:
         attempt = _Attempt(self._imported)
@@ -64,7 +73,10 @@ class CopiedNamespace(WorkerNamespace):
         except Exception as error:  # noqa: BLE001 - whatever a user's class raises
             self._is_copied[thing] = False
             functions = filter(introspection.is_of_main, introspection.reached(thing)[0])
-            names = {thing.__qualname__.partition(".")[0], *introspection.globals_of(functions, "LOAD_GLOBAL")}
+            names = {
+                thing.__qualname__.partition(".")[0],
+                *introspection.globals_of(functions, "LOAD_GLOBAL"),
+            }
             self._uncopied[thing] = str(error), digest_module("__main__", names)
         else:
             self._is_copied |= attempt.is_copied

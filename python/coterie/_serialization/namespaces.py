@@ -46,8 +46,8 @@ class WorkerNamespace:
         """Return whether the receiver finds `thing`, a function or class of ``__main__``, by its name."""
         return False
 
-    def reduce_known(self, thing: FunctionType | type) -> tuple[Any, ...] | None:  # noqa: ARG002 - subclasses need it
-        """Return a reduction of a definition that the receiver `has`, if its name is not enough."""
+    def reduce_uncopied(self, thing: Any) -> tuple[Any, ...] | None:  # noqa: ARG002 - subclasses need it
+        """Return a reduction to the receiver's own definition, if the receiver must first compare its globals."""
         return None
 
     def reduce_sentinel(self, thing: object) -> tuple[Any, ...] | None:  # noqa: ARG002 - subclasses need it

@@ -35,7 +35,9 @@ def test_functions_see_the_globals_that_a_script_sets_under_its_guard(tmp_path: 
     assert output_of(tmp_path / "script.py") == "[10, 20] [(10, 1), (20, 1)]\n"
 
 
-def test_a_function_that_uses_a_connection_gets_the_workers_own_unless_a_global_differs(tmp_path: Path) -> None:
+def test_a_function_that_uses_a_connection_gets_the_workers_own_unless_a_global_differs(
+    tmp_path: Path,
+) -> None:
     (tmp_path / "script.py").write_text(CONNECTION)
     output = output_of(tmp_path / "script.py")
     assert output.startswith("True\nport cannot be sent to the workers with its globals")

@@ -20,10 +20,7 @@ from coterie._serialization.settings.descriptions import (
     is_filled_getter,
     read_parts,
 )
-from coterie._serialization.settings.identities import (
-    LinkingDescriber,
-    pair_unnamed as pair_unnamed,  # noqa: PLC0414 - for the receiver
-)
+from coterie._serialization.settings.identities import LinkingDescriber
 from coterie._serialization.settings.merging import is_refillable
 from coterie.exceptions import ConfigError
 

@@ -15,9 +15,9 @@ from typing import Any
 from coterie._serialization.namespaces import WorkerNamespace
 from coterie._serialization.settings.comparison import Comparison, Expected
 from coterie._serialization.settings.descriptions import Describer, Description, read_parts
+from coterie._serialization.settings.identities import pair_unnamed
 from coterie._serialization.settings.libraries import ACCESSORS, awaits_configuration, set_up_django
 from coterie._serialization.settings.merging import MISSING, ModuleMerge, ObjectPairs, Path
-from coterie._serialization.settings.named import pair_unnamed
 from coterie._serialization.settings.snapshots import Snapshot
 from coterie._serialization.settings.watching import Watcher
 from coterie.exceptions import ConfigError
@@ -172,7 +172,7 @@ class Receiver:
 
     def take_problems(self) -> list[str]:
         """Return the warnings about settings that are new since the last call."""
-        problems = [each for each in (*self._problems, *self._snapshot.notices) if each not in self._reported]
+        problems = [each for each in self._problems if each not in self._reported]
         self._reported.update(problems)
         return problems
 

@@ -8,6 +8,7 @@ import sys
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
+from coterie._serialization.fingerprints import ATOMS
 from coterie._serialization.namespaces import WorkerNamespace
 from coterie._serialization.settings.descriptions import Cache, Describer, Description, Scope, name_kind
 from coterie._serialization.settings.identities import (
@@ -19,9 +20,9 @@ from coterie._serialization.settings.identities import (
 from coterie._serialization.settings.libraries import ACCESSORS, is_django_ready
 from coterie._serialization.settings.named import (
     describe_named,
-    find_empty_names,
     find_named_variables,
-    find_unnamed_generators,
+    refuse_empty_names,
+    refuse_unnamed_generators,
 )
 
 #: The most that is sent of a library's settings.
@@ -48,8 +49,6 @@ class Snapshot(NamedTuple):
     unnamed: Identities | None = None
     #: The program's modules, but the script.
     own_modules: frozenset[str] = frozenset()
-    #: The warnings about the names. A worker returns them with its own.
-    notices: tuple[str, ...] = ()
 
     def is_own(self, module: str) -> bool:
         """Return whether a module is the program's."""
@@ -95,18 +94,20 @@ class Recorder:
         earlier = self._named
         is_comparable = earlier and earlier.own_modules == snapshot.own_modules
         if earlier and is_comparable and self._describe(variables, scope)[0].modules == earlier.modules:
-            return snapshot._replace(
-                scope=scope, modules=earlier.modules, unnamed=earlier.unnamed, notices=earlier.notices
-            )
+            return snapshot._replace(scope=scope, modules=earlier.modules, unnamed=earlier.unnamed)
+        refuse_empty_names(self._names)
+        refuse_unnamed_generators(self._names, variables, scope)
         scripts = ["__main__"] if self._main is not None else []
         searched = dict.fromkeys([*self._own_modules, *variables, *scripts])
-        self._constants = find_constants(searched)
-        identities, settings = self._describe(variables, scope)
-        identities.addresses.update(locate_unnamed(identities.modules, settings, searched))
-        notices = *find_empty_names(self._names), *find_unnamed_generators(self._names, variables, scope)
-        self._named = snapshot._replace(
-            scope=scope, modules=identities.modules, unnamed=identities, notices=notices
+        # The search takes long in a large program, and numbers and text hold no constants.
+        has_objects = any(
+            type(each) not in ATOMS for values in variables.values() for each in values.values()
         )
+        self._constants = find_constants(searched) if has_objects else {}
+        identities, settings = self._describe(variables, scope)
+        if has_objects:
+            identities.addresses.update(locate_unnamed(identities.modules, settings, searched))
+        self._named = snapshot._replace(scope=scope, modules=identities.modules, unnamed=identities)
         return self._named
 
     def _describe(

@@ -247,12 +247,15 @@ def test_functions_of_the_global_generators_draw_other_numbers_in_each_worker(ru
 
 
 @pytest.mark.slow
-def test_a_warning_does_not_advise_naming_what_is_named(runner, tmp_path):
+def test_a_setting_that_a_worker_cannot_take_over_is_refused(runner, tmp_path):
     config = "import numpy\n@functools.cache\ndef rng(): return numpy.random.default_rng(1)"
     look = "import config\ndef look(): return config.rng().random()"
-    _, errors = run_program(tmp_path, runner, look, "look(); run(settings=['config.rng'])", config=config)
-    assert "cannot get a copy of rng" in errors
-    assert "Name what" not in errors
+    main = """
+        look()
+        try: run(settings=["config.rng"])
+        except coterie.ConfigError as error: print(error)
+    """
+    assert "cannot get a copy of config.rng" in run_program(tmp_path, runner, look, main, config=config)[0]
 
 
 def call_joblib(**options):
