@@ -40,13 +40,17 @@ def test_a_worker_that_has_opened_a_cluster_itself_still_gets_the_globals(tmp_pa
         run_script(tmp_path, server.address)
 
 
-@pytest.mark.parametrize("setting", [{"initializer": int}, {"seed": 0}, {"resources": {"GPU": 1}}])
-def test_settings_of_a_pool_that_graphs_lack_are_named(dask_address: str, setting: dict[str, object]) -> None:
+@pytest.mark.parametrize(
+    "setting", [{"initializer": int}, {"seed": 0}, {"resources": {"GPU": 1}}, {"settings": []}]
+)
+def test_a_graph_refuses_a_pool_whose_options_it_would_lack(
+    dask_address: str, setting: dict[str, object]
+) -> None:
     with coterie.Pool(1, engine=dask_address, **setting) as pool:  # type: ignore[arg-type]
-        with pytest.warns(RuntimeWarning, match=f"{next(iter(setting))}="), coterie.use_engine(pool):
+        with pytest.raises(coterie.ConfigError, match=f"{next(iter(setting))}="), coterie.use_engine(pool):
             pass
-        with pytest.warns(RuntimeWarning, match=f"{next(iter(setting))}="):
-            assert da.ones(300_000).sum().compute(engine=pool) == 300_000
+        with pytest.raises(coterie.ConfigError, match=f"{next(iter(setting))}="):
+            da.ones(300_000).sum().compute(engine=pool)
 
 
 @pytest.mark.alone

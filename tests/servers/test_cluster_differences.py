@@ -1,23 +1,21 @@
-"""A program is warned, once, of workers that have other code or data."""
+"""A cluster gets only the source that tasks need and the globals that are named. A worker that differs is refused."""
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from cluster_servers import DaskServer
 
-import coterie
-from support.programs import output_of, read_program, run_python
+from support.programs import output_of, read_program
 
 pytestmark = pytest.mark.timeout(300)
 
 RULES = read_program(__file__, "rules.py")
 SCRIPT = read_program(__file__, "count_allowed.py")
-TOO_LARGE = "The global rules.BLOCKED is not sent, because of its size or type. It holds 29000 items in this program, but"
-OTHER_CODE = "A worker runs other code for the module rules"
+NAMED = ["rules.BLOCKED"]
+REFUSAL = "differ from the program's: rules.BLOCKED."
 
 
 @pytest.fixture
@@ -34,124 +32,145 @@ def server() -> Iterator[DaskServer]:
         yield server
 
 
-def count(project: Path, engine: str, way: str, *sizes: int) -> list[str]:
-    return output_of("-B", project / "main.py", engine, way, *map(str, sizes)).splitlines()
+def count(project: Path, engine: str, way: str, *steps: tuple[int, object]) -> list[str]:
+    return output_of("-B", project / "main.py", engine, way, *map(repr, steps)).splitlines()
 
 
-def forget_rules(engine: str) -> None:
-    with coterie.Pool(1, engine=engine) as pool:
-        pool.apply(exec, ["import sys; sys.modules.pop('rules', None)"])
-
-
-@pytest.fixture(scope="module")
-def lone_worker() -> Iterator[str]:
-    with DaskServer(1) as server:
-        yield server.address
-
-
-@pytest.fixture(params=["dask", pytest.param("ray", marks=pytest.mark.alone)])
-def engine(request: pytest.FixtureRequest) -> str:
-    """A cluster whose workers have not imported `rules`. Ray gives each program new workers."""
-    if request.param == "ray":
-        return str(request.getfixturevalue("ray_server").address)
-    address: str = request.getfixturevalue("lone_worker")
-    forget_rules(address)
-    return address
-
-
-@pytest.mark.parametrize("way", ["bag", "array", "pool", "executor", "joblib"])
-def test_a_global_that_outgrows_the_limit_is_named_once(project: Path, engine: str, way: str) -> None:
-    first, second, warning, *wrong = count(project, engine, way, 1000, 29_000)
-    assert first == second == "290"
-    assert warning.startswith(TOO_LARGE)
-    assert warning.endswith(
-        "Remove the data from the global, and pass it as an argument or load it in the function."
+def run(directory: Path, engine: str, main: str, **modules: str) -> str:
+    """Run a script in which `there` calls a function on the cluster, and prints its result or the refusal."""
+    for name, source in modules.items():
+        (file := directory / f"{name.replace('__', '/', 1)}.py").parent.mkdir(exist_ok=True)
+        file.write_text(source)
+    (directory / "main.py").write_text(
+        "import sys, coterie\n"
+        "def there(*call, **options):\n"
+        "    with coterie.Pool(1, engine=sys.argv[1], **options) as pool:\n"
+        "        try: print(pool.submit(*call).result())\n"
+        "        except coterie.ConfigError as error: print(error)\n" + main
     )
-    assert len(wrong) == 2
+    return output_of("-B", directory / "main.py", engine)
 
 
-@pytest.mark.parametrize("way", ["argument", "loading", "initializer"])
-def test_large_data_that_reach_the_worker_give_no_warning(project: Path, engine: str, way: str) -> None:
-    assert count(project, engine, way, 29_000) == ["10", "10"]
+def importing_from(directory: Path, statement: str = "pass") -> str:
+    return f"import sys; sys.dont_write_bytecode = True; sys.path.append({str(directory)!r}); {statement}"
 
 
-def test_one_programs_warning_and_initializer_do_not_affect_the_next(project: Path, lone_worker: str) -> None:
-    forget_rules(lone_worker)
-    assert count(project, lone_worker, "initializer", 29_000) == ["10", "10"]
-    for _ in range(2):
-        assert count(project, lone_worker, "bag", 29_000)[0].startswith(f"{TOO_LARGE} none on a worker")
-    assert count(project, lone_worker, "bag", 1000) == ["290", "290"]
-
-
-@pytest.mark.parametrize(
-    ("before", "old", "new"),
-    [("pass", "LOWEST = 0", "LOWEST = 100"), ("import rules", ">= Limits", "> Limits")],
-    ids=["imported by a task", "imported earlier"],
-)
-def test_a_worker_with_an_outdated_module_is_named_until_it_is_restarted(
-    project: Path, server: DaskServer, before: str, old: str, new: str
+@pytest.mark.parametrize("way", ["bag", "array", "block", "pool", "executor", "joblib"])
+def test_workers_get_a_changed_global_only_if_it_is_named(
+    project: Path, cluster_address: str, way: str
 ) -> None:
-    import distributed  # noqa: PLC0415 - it loads slowly
+    steps = (0, None), (1000, None), (1000, NAMED), (29_000, NAMED), (1000, []), (1000, False), (0, None)
+    unchanged, refusal, *counts = count(project, cluster_address, way, *steps)
+    assert REFUSAL in refusal
+    assert [unchanged, *counts] == ["300", "290", "10", "300", "300", "300"]
 
-    start = f"import sys; sys.dont_write_bytecode = True; sys.path.append({str(project)!r}); {before}"
-    server.add_worker("--no-nanny", before=start)
-    assert count(project, server.address, "bag", 0) == ["300", "300"]
+
+def test_nothing_else_is_sent(tmp_path: Path, dask_address: str) -> None:
+    """This replaces a private function of Dask, and fails without it."""
+    shop = (
+        "RATE = TOKEN = None\ndef repeat(word): return word * RATE\nif __name__ == '__main__': import account"
+    )
+    main = read_program(__file__, "record_messages.py")
+    output = run(tmp_path, dask_address, main, shop=shop, account="PASSWORD = 'password-in-source'")
+    assert output.strip() == "['needed source']"
+
+
+def test_tasks_get_the_modules_that_they_reach(tmp_path: Path, cluster_address: str) -> None:
+    modules = {
+        "late": "def double(x):\n    from parts import two\n    return two.TWO * x",
+        "parts____init__": "",
+        "parts__two": "from .one import ONE\nTWO = 2 * ONE",
+        "parts__one": "ONE = 1",
+        "boxes": "class Box:\n    size = 5",
+        "inner": "SIZE = 6",
+        "unrelated": "RATE = 1",
+    }
+    main = """
+import boxes, inner, late, parts.two, unrelated
+from coterie import bag
+unrelated.RATE = 2
+def size():
+    import inner
+    return inner.SIZE
+there(late.double, 2)
+there(getattr, boxes.Box(), "size")
+there(size)
+kept = bag.from_sequence([boxes.Box()]).persist(engine=sys.argv[1])
+print(*kept.map(lambda box: box.size).compute(settings=["unrelated.RATE"]))
+"""
+    assert run(tmp_path, cluster_address, main, **modules).split() == ["4", "5", "6", "5"]
+
+
+def test_the_plugins_that_an_import_loads_are_sent(tmp_path: Path, cluster_address: str) -> None:
+    host = "import importlib\nFOUND = []\nfor name in 'ab': importlib.import_module(f'plugin_{name}')"
+    plugins = {f"plugin_{name}": f"import host\nhost.FOUND.append({name!r})" for name in "ab"}
+    main = "import host\nfrom coterie import bag\nthere(lambda: ''.join(host.FOUND))\n"
+    main += "print(*bag.from_sequence([1]).map(lambda at: host.FOUND[at]).compute(engine=sys.argv[1], settings=[]))"
+    assert run(tmp_path, cluster_address, main, host=host, **plugins).split() == ["ab", "b"]
+
+
+def test_a_module_that_no_import_statement_names_is_not_used_unchecked(
+    tmp_path: Path, server: DaskServer
+) -> None:
+    server.add_worker("--no-nanny", before=importing_from(tmp_path))
+    main = """
+import importlib, plugin
+plugin.RATE = 2
+for options in ({}, {"settings": False}, {"settings": ["plugin"]}):
+    there(lambda: importlib.import_module("plugin").RATE, **options)
+there(lambda: plugin.RATE, settings=[])
+"""
+    refusal, *rates = run(tmp_path, server.address, main, plugin="RATE = 1").splitlines()
+    assert "Add `import plugin` to your function" in refusal
+    assert rates == ["1", "2", "1"]
+
+
+def test_a_later_worker_with_another_value_is_refused(tmp_path: Path, server: DaskServer) -> None:
+    for name, before in (("usual", "pass"), ("other", "import os; os.environ['SHOP_OUTPUT'] = 'elsewhere'")):
+        server.add_worker("--no-nanny", f"--resources={name}=1", before=before)
+    place = "import os\nOUTPUT = os.environ.get('SHOP_OUTPUT')\ndef get(): return OUTPUT"
+    main = "import place\nthere(place.get, resources={'usual': 1})\nthere(place.get, resources={'other': 1})"
+    usual, other = run(tmp_path, server.address, main, place=place).splitlines()
+    assert usual == "None"
+    assert "place.OUTPUT" in other
+
+
+def test_programs_that_share_a_worker_keep_their_own_modules(tmp_path: Path, server: DaskServer) -> None:
+    server.add_worker("--no-nanny", "--nthreads=4")
+    twin = "import time\nRATE = 0\ndef get(_):\n    time.sleep(0.01)\n    import twin\n    return twin.RATE"
+    main = """
+import twin
+twin.RATE = 1
+with coterie.Pool(2, engine=sys.argv[1], settings=["twin.RATE"]) as named:
+    with coterie.Pool(2, engine=sys.argv[1], settings=[]) as plain:
+        maps = [pool.map_async(twin.get, range(20), 1) for pool in (named, plain)]
+        print([set(each.get()) for each in maps])
+"""
+    assert run(tmp_path, server.address, main, twin=twin).strip() == "[{1}, {0}]"
+
+
+@pytest.mark.parametrize("before", ["pass", "import rules"], ids=["imported by a task", "imported earlier"])
+def test_a_worker_with_other_code_is_refused_before_it_runs(
+    project: Path, server: DaskServer, before: str
+) -> None:
+    (own := project / "worker").mkdir()
+    (own / "rules.py").write_text(RULES)
+    server.add_worker("--no-nanny", before=importing_from(own, before))
     (project / "rules.py").write_text(f"# A comment changes nothing.\n{RULES}")
-    assert count(project, server.address, "bag", 0) == ["300", "300"]
+    assert count(project, server.address, "bag", (0, None)) == ["300"]
 
-    (project / "rules.py").write_text(RULES.replace(old, new))
-    warning, *counts = count(project, server.address, "pool", 0)
-    assert warning.startswith(OTHER_CODE)
-    assert warning.endswith("restart them.")
-    assert counts == ["300", "300"]
-
-    with distributed.Client(server.address.replace("dask:", "tcp:"), set_as_default=False) as client:
-        client.retire_workers(list(client.nthreads()))
-    server.add_worker("--no-nanny", before=start)
-    assert count(project, server.address, "bag", 0) == ["299", "299"]
+    (project / "rules.py").write_text(RULES.replace("LOWEST = 0", "LOWEST = 100"))
+    for way in ("bag", "pool"):
+        (refusal,) = count(project, server.address, way, (0, []))
+        assert "has other code for the module rules" in refusal
 
 
-def test_workers_run_each_edit_that_ipython_reloads(tmp_path: Path, lone_worker: str) -> None:
+def test_workers_run_each_edit_that_ipython_reloads(tmp_path: Path, dask_address: str) -> None:
     (tmp_path / "main.py").write_text(read_program(__file__, "edit_with_autoreload.py"))
-    output = output_of("-B", tmp_path / "main.py", lone_worker, env={"IPYTHONDIR": str(tmp_path)})
+    output = output_of("-B", tmp_path / "main.py", dask_address, env={"IPYTHONDIR": str(tmp_path)})
     assert output.split() == ["1", "2", "3", "4", "5"]
 
 
-def test_arrays_tables_and_nested_lists_of_another_length_are_named(tmp_path: Path, lone_worker: str) -> None:
-    (tmp_path / "stock.py").write_text(read_program(__file__, "stock.py"))
-    program = (
-        "import stock, sys, coterie; stock.fill(); stock.load()\n"
-        "with coterie.Pool(1, engine=sys.argv[1]) as pool: pool.apply(stock.load)"
-    )
-    (tmp_path / "main.py").write_text(program)
-    done = run_python("-B", tmp_path / "main.py", lone_worker)
-    assert done.returncode == 0, done.stderr
-    assert sorted(re.findall(r"The global stock\.(\w+)", done.stderr)) == ["ARRAY", "CONFIG", "TABLE"]
-
-
-def test_a_global_that_a_function_loads_is_not_named_before_a_task_needs_it(
-    tmp_path: Path, lone_worker: str
-) -> None:
-    (tmp_path / "model.py").write_text(
-        "WEIGHTS = None\n"
-        "def load():\n    global WEIGHTS\n    WEIGHTS = WEIGHTS or list(range(50_000))\n"
-        "def clean(): pass"
-    )
-    (tmp_path / "main.py").write_text(
-        "import model, sys, coterie; model.load()\n"
-        "with coterie.Pool(1, engine=sys.argv[1]) as pool: pool.apply(model.clean)"
-    )
-    done = run_python("-B", "-Werror::RuntimeWarning", tmp_path / "main.py", lone_worker)
-    assert done.returncode == 0, done.stderr
-
-
-def test_a_warning_that_is_an_error_fails_one_call_and_not_the_pool(tmp_path: Path, lone_worker: str) -> None:
-    (tmp_path / "results.py").write_text("ALL = []\ndef count(): return len(ALL)")
-    (tmp_path / "main.py").write_text(
-        "import pytest, results, sys, coterie; results.ALL += range(50_000)\n"
-        "with coterie.Pool(1, engine=sys.argv[1]) as pool:\n"
-        "    with pytest.raises(RuntimeWarning, match='results.ALL'): pool.apply(results.count)\n"
-        "    results.ALL[:] = [7]\n"
-        "    print(pool.apply(results.count))"
-    )
-    assert output_of("-B", "-Werror::RuntimeWarning", tmp_path / "main.py", lone_worker).split() == ["1"]
+def test_the_error_of_an_engine_names_why_its_import_fails(tmp_path: Path) -> None:
+    main = "try: coterie.Pool(engine='dask')\nexcept coterie.ConfigError as error: print(error)"
+    assert "missing_dependency" in run(tmp_path, "", main, distributed="import missing_dependency")

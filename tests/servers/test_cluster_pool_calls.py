@@ -218,5 +218,5 @@ def test_what_an_engine_cannot_do_is_refused_before_anything_starts(monkeypatch:
     monkeypatch.setitem(sys.modules, "distributed", None)
     monkeypatch.setitem(sys.modules, "ray", None)
     for engine in ENGINES:
-        with pytest.raises(coterie.ConfigError, match=f"needs {engine.title()}: pip install "):
+        with pytest.raises(coterie.ConfigError, match=f"needs {engine.title()}, .*: pip install "):
             coterie.Pool(engine=engine)

@@ -9,6 +9,7 @@ in `src/array/`, is the *array engine*.
 - `clusters.py`, `dask.py`, `dask_plugin.py`, `ray.py`, `local_ray.py`, `on_pool.py`: the engines.
 - `layers.py`: graphs that Dask's own functions submit, such as `Client.compute`.
 - `pool_core.py`, `pool_chunks.py`: the core and the workers of a pool with `engine=`.
-- `modules.py`, `differences.py`: sending the user's modules to workers, and warning if they have other code or data.
+- `program.py`, `modules.py`, `references.py`: the source and the settings that tasks need, and the check of a worker.
+- `imports.py`: how a worker imports that source.
 - `ray_objects.py`: pickling Ray's own objects.
 """

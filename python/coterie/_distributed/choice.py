@@ -5,14 +5,21 @@ from __future__ import annotations
 import contextlib
 import os
 import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from coterie._base.contexts import contextmanager
 from coterie._base.system import at_fork
 from coterie._base.warning import warn_caller
-from coterie._distributed.scope import chosen, default_client, is_client, is_dask_worker, task_options
+from coterie._distributed.scope import (
+    chosen,
+    default_client,
+    is_client,
+    is_dask_worker,
+    selected_settings,
+    task_options,
+)
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
@@ -85,7 +92,7 @@ def opened(engine: object, processes: int | None = None) -> Engine:
 
 
 @contextmanager
-def use_engine(engine: object) -> Iterator[None]:
+def use_engine(engine: object, *, settings: Iterable[str] | bool | None = None) -> Iterator[None]:
     """Compute all arrays, bags and estimators inside a ``with`` block on a Dask or Ray cluster.
 
     The setting applies to the thread or asyncio task that enters the block. It includes the arrays inside
@@ -96,19 +103,17 @@ def use_engine(engine: object) -> Iterator[None]:
     engine : str, distributed.Client, Pool or None
         The cluster, in any form that ``engine=`` accepts. None means this machine. An explicit ``engine=``
         inside the block takes precedence.
+    settings : list of str, optional
+        The modules or globals whose current values a cluster's workers get, such as ``["shop.config.RATE"]``. By
+        default they get none, and a computation is refused if a global differs from theirs.
 
     Notes
     -----
     A connection to an address stays open for the next computation, but one that a pool opened closes with the pool. A
     process can be connected to only one Ray cluster, and a forked process cannot use Ray if its parent is connected.
 
-    If `engine` is a pool on a cluster, arrays and estimators use only its cluster, and warn if the pool has
-    `initializer`, `seed` or `resources`. A bag runs as calls of such a pool, so its shuffles and `persist` pass
-    through the client.
-
-    A worker that can import one of your modules uses its own copy. Modules that only a task imports are not sent. If
-    one function assigns both a global that is sent and one that cannot be, such as a flag and a connection, neither
-    is sent. A pool's initializer overrides the values that are sent.
+    If `engine` is a pool on a cluster, only its cluster is used. So the pool must not have `initializer`, `seed`,
+    `resources` or `settings`.
 
     When a computation or a pool needs it, Coterie installs a plugin on Dask's scheduler. It counts unfinished
     tasks, shows the demand of pools to an adaptive cluster, and reports tasks that can never run. To remove it,
@@ -122,7 +127,9 @@ def use_engine(engine: object) -> Iterator[None]:
     ...     int(da.arange(5).sum().compute())
     10
     """
-    with _setting(chosen, Chosen(None if engine is None else opened(engine), engine, os.getpid())):
+    block = Chosen(None if engine is None else opened(engine), engine, os.getpid())
+    refuse_settings_for_pool(block.engine, settings)
+    with _setting(chosen, block), _selecting(True if settings is None else settings):
         yield
 
 
@@ -135,18 +142,32 @@ def default_engine() -> Engine | None:
     return block.engine if block.engine is None or block.engine.is_open else opened(block.name)
 
 
-def scheduling(engine: object, settings: Mapping[str, object]) -> contextlib.AbstractContextManager[None]:
-    """Validate the `retries` and `resources` settings. Return a context manager that applies them to tasks."""
+def refuse_settings_for_pool(engine: Engine | None, settings: object) -> None:
+    """Raise if `settings` is given for the workers of a pool on this machine."""
+    if settings is not None and engine is not None and engine.is_local:
+        raise ConfigError("a pool has its own settings: pass settings= to the pool instead")
+
+
+@contextmanager
+def scheduling(engine: object, settings: Mapping[str, object]) -> Iterator[None]:
+    """Validate `retries`, `resources` and `settings`, and apply them to the tasks that the block starts."""
     options = {name: settings[name] for name in ("retries", "resources") if settings.get(name)}
-    if not options:
-        return contextlib.nullcontext()
-    if getattr(engine, "is_local", True):
+    if options and getattr(engine, "is_local", True):
         raise ConfigError(f"{min(options)}= applies only to a cluster: pass its address as engine=")
     if type(retries := options.get("retries", 0)) is not int or retries < 0:
         raise ConfigError(f"retries must be a whole number, at least 0, not {retries!r}")
     if not isinstance(resources := options.get("resources", {}), Mapping):
         raise ConfigError(f"resources must be a dict such as {{'GPU': 1}}, not {resources!r}")
-    return _setting(task_options, {**task_options.get(), **options})
+    with _setting(task_options, {**task_options.get(), **options}), _selecting(settings.get("settings")):
+        yield
+
+
+def _selecting(settings: Any) -> contextlib.AbstractContextManager[None]:
+    if settings is None:
+        return contextlib.nullcontext()
+    from coterie._pool.options import parse_settings  # it loads multiprocessing
+
+    return _setting(selected_settings, parse_settings(settings))
 
 
 @contextmanager

@@ -8,14 +8,17 @@ import threading
 import time
 import weakref
 from abc import abstractmethod
-from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from typing import Any
 
 from coterie._base.contexts import contextmanager
 from coterie._base.system import at_fork
-from coterie._distributed import differences, tasks
-from coterie._distributed.graph import Handle, Polled, Task
+from coterie._distributed import modules, tasks
+from coterie._distributed.graph import Handle, PickledTask, Polled, Source, Task, calls
+from coterie._distributed.imports import Program
+from coterie._distributed.program import Programs
+from coterie._distributed.scope import selected_settings, task_options
 from coterie._pool.progress import Watcher
 from coterie.exceptions import CoterieError, UnavailableError
 
@@ -51,6 +54,7 @@ class Cluster(Polled):
         self._size = 0
         self._counted_at = -_SIZE_AGE
         self._sizes: set[int] = set()
+        self.programs = Programs()
         # Exit handlers run in reverse order. Register `close_all` again, so that it runs before those of Dask and Ray.
         atexit.unregister(close_all)
         atexit.register(close_all)
@@ -92,12 +96,33 @@ class Cluster(Polled):
             handle.engine.require_open()
         return super().own(handle)
 
+    def start(self, sources: Sequence[Source]) -> list[Handle]:
+        steps = list(calls(sources))
+        inputs = (one for *_, dependencies in steps for one in dependencies if isinstance(one, Handle))
+        needed = modules.find_referenced(body for _, (body, _), _ in steps).union(
+            *{one.modules for one in inputs}
+        )
+        check = self.programs.describe(needed, selected_settings.get())
+        options = task_options.get()
+        while check.is_due:
+            # This task gets the options too, because workers with other resources may have other modules.
+            report = [Task("compare", int)]
+            handles = self._start(report, calls(report), check.program, options)
+            self.wait(handles)
+            check.compare(*self.fetch(handles))
+        handles = self._start(sources, steps, check.program, options)
+        for handle in set(handles).difference(sources):
+            handle.modules = needed
+        return handles
+
+    def store(self, name: str, data: bytes) -> Handle:
+        """Keep bytes on the workers as the result of a task, which, unlike scattered data, survives their death."""
+        task = [Task(name, bytes, data)]
+        return self._start(task, calls(task), None, {})[0]
+
     def wait(self, handles: Sequence[Handle], progress: bool | Watcher = False) -> None:
-        try:
-            with self._translating():
-                super().wait(handles, progress)
-        finally:
-            differences.warn()
+        with self._translating():
+            super().wait(handles, progress)
 
     def fetch(self, handles: Sequence[Handle]) -> list[Any]:
         references = [self.own(handle) for handle in handles]
@@ -131,12 +156,22 @@ class Cluster(Polled):
         """
 
     @abstractmethod
-    def submit(self, task: Task, resources: Mapping[str, float]) -> Future[Any]:
+    def submit(self, task: Task, program: Program | None, resources: Mapping[str, float]) -> Future[Any]:
         """Start a pool's task, without a retry if its worker dies. Callers pass its exception to `translated`."""
 
     @abstractmethod
     def translated(self, error: BaseException) -> BaseException:
         """Convert a Dask or Ray exception into the exception to raise."""
+
+    @abstractmethod
+    def _start(
+        self,
+        sources: Sequence[Source],
+        steps: Iterable[PickledTask],
+        program: Program | None,
+        options: Mapping[str, Any],
+    ) -> list[Handle]:
+        """Submit a graph, whose tasks `calls` has pickled, with the options `retries` and `resources`."""
 
     @abstractmethod
     def _count(self) -> int:

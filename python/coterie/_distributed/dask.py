@@ -31,13 +31,24 @@ from tblib.pickling_support import pickle_exception
 from coterie._base.address import safe_repr
 from coterie._base.borrowed import dask as borrowed_dask, distributed as borrowed_distributed
 from coterie._base.system import refuse_on_windows
-from coterie._distributed import dask_plugin, differences, modules
+from coterie._distributed import dask_plugin, imports
 from coterie._distributed.clusters import PERSIST_AGAIN, Cluster, kept, named
-from coterie._distributed.graph import UNKNOWN_MEMORY, Handle, Output, Source, Task, call, calls, constant
-from coterie._distributed.scope import task_options
+from coterie._distributed.graph import (
+    UNKNOWN_MEMORY,
+    Handle,
+    Output,
+    PickledTask,
+    Source,
+    Task,
+    call,
+    calls,
+    constant,
+)
+from coterie._distributed.imports import Program
 from coterie._distributed.tasks import ENTRY, VERSIONS, failure_in, size_of, unfit
 from coterie._pool import cpus
 from coterie._pool.progress import INTERVAL, Watcher
+from coterie._serialization.reducing import Call
 from coterie.exceptions import ConfigError, UnavailableError, WorkerDiedError
 
 # Seconds that a cluster may take to answer.
@@ -177,14 +188,14 @@ class _Handlers(dask_plugin.Handlers):
 
 
 class _Modules(distributed.WorkerPlugin):  # type: ignore[misc,unused-ignore]
-    """Sends the script's modules to each worker before the worker receives instances of their classes."""
+    """Sends modules to each worker before the worker receives instances of their classes."""
 
-    def __init__(self, sent: modules.Modules) -> None:
-        self._pickled = pickle.dumps(sent)
+    def __init__(self, sources: imports.Sources) -> None:
+        self._pickled = pickle.dumps(Call(imports.offer, sources))
 
     def __reduce__(self) -> tuple[object, ...]:
         # Ignore `ImportError`, because otherwise a worker without Coterie installed would fail to start.
-        source = "try: plugin.modules = loads(pickled)\nexcept ImportError: pass"
+        source = "try: loads(pickled)\nexcept ImportError: pass"
         plugin = distributed.WorkerPlugin()
         names = {"source": source, "loads": pickle.loads, "pickled": self._pickled, "plugin": plugin}
         return eval, ("exec(source, globals()) or plugin", names)
@@ -203,6 +214,9 @@ class DaskCluster(Cluster):
         # was sent. After a reconnect, the plugin is sent again, because the scheduler may have been replaced.
         self._sent: dict[str, tuple[object, object]] = {}
         self._sending = threading.Lock()
+        self._sources: imports.Sources = {}
+        # The last large program, and the future of its pickle.
+        self._stored: tuple[Program | None, Any] = (None, None)
 
     @property
     def is_open(self) -> bool:
@@ -245,34 +259,44 @@ class DaskCluster(Cluster):
                     time.sleep(0.5)
             self._sent[name] = state
 
-    def _send_plugins(self) -> str | None:
-        """Send the scheduler's extension, and the script's modules if they have changed. Return the modules' digest."""
+    def _send(self, program: Program | None) -> Any:
+        """Send the plugins if they have changed. Return what stands for the program among a task's arguments."""
         self.require_open()
         self._register(_Handlers.name, None, _Handlers)
-        sent = modules.of_script()
-        if sent is None:
+        if program is None:
             return None
-        self._plugins[:] = [f"coterie-modules-{self._client.id}"]
+        if program.sources:
+            self._sources = sources = self._sources | program.sources
+            self._plugins[:] = [f"coterie-modules-{self._client.id}"]
+            self._register(self._plugins[0], sources, lambda: _Modules(sources))
+        stored, future = self._stored
+        if stored is not program or future.status == "cancelled":
+            if len(pickled := pickle.dumps(program)) < _SMALL:
+                return pickled
+            future = self.store("program", pickled).reference
+            self._stored = program, future
+        return future
 
-        def plugin() -> _Modules:
-            # Like a plugin, a subscription is lost with its scheduler.
-            self._client.subscribe_topic(f"coterie-{sent.sender}", lambda event: differences.note(event[1]))
-            return _Modules(sent)
-
-        self._register(self._plugins[0], sent, plugin)
-        return sent.digest
-
-    def start(self, sources: Sequence[Source]) -> list[Handle]:
+    def _start(
+        self,
+        sources: Sequence[Source],
+        steps: Iterable[PickledTask],
+        program: Program | None,
+        options: Mapping[str, Any],
+    ) -> list[Handle]:
         token = uuid.uuid4().hex
         ids = itertools.count()
         with self._translating():
-            entry = operator.call, _ENTER, VERSIONS, self._send_plugins()
-        graph, keys = _translated(sources, entry, lambda name, *_: (f"{name}-{token}", next(ids)), self._key)
+            sent = self._send(program)
+        entry = operator.call, _ENTER, VERSIONS, _as_argument(sent)
+        graph, keys = _translated(
+            sources, steps, entry, lambda name, *_: (f"{name}-{token}", next(ids)), self._key
+        )
         started = [key for key, one in zip(keys, sources, strict=True) if not isinstance(one, Handle)]
         groups = Counter(key[0] for key, task in graph.items() if task.func is not operator.getitem)
         record = _Started(list(groups), groups.total())
         try:
-            futures = iter(self._get(graph, started, **task_options.get()) if started else ())
+            futures = iter(self._get(graph, started, **options) if started else ())
             return [
                 one if isinstance(one, Handle) else Handle(self, next(futures), record) for one in sources
             ]
@@ -351,13 +375,17 @@ class DaskCluster(Cluster):
         self._client.sync(self._client.scheduler.coterie_ask_for, pool=pool, tasks=tasks)
         return 0
 
-    def submit(self, task: Task, resources: Mapping[str, float]) -> Future[Any]:
-        digest = self._send_plugins()
+    def submit(self, task: Task, program: Program | None, resources: Mapping[str, float]) -> Future[Any]:
+        sent = self._send(program)
         ((_, pickled, handles),) = calls([task])
         key = f"{task.name}-{uuid.uuid4().hex}"
         inputs = [task_spec.TaskRef(self.own(handle).key) for handle in handles]  # type: ignore[arg-type]
         announce = task_spec.Task(None, pkgutil.resolve_name, f"{__name__}:_enter_once")
-        graph = {key: task_spec.Task(key, operator.call, announce, key, VERSIONS, digest, pickled, *inputs)}
+        graph = {
+            key: task_spec.Task(
+                key, operator.call, announce, key, VERSIONS, _as_argument(sent), pickled, *inputs
+            )
+        }
         future = self._get(graph, key, resources=dict(resources), fifo_timeout=0)
 
         async def result() -> object:
@@ -399,8 +427,17 @@ class DaskCluster(Cluster):
         return unfit(wrong) if wrong else None
 
 
+def _as_argument(value: object) -> object:
+    """Replace a future by its key. The caller keeps the future until it has submitted the task."""
+    return task_spec.TaskRef(value.key) if isinstance(value, distributed.Future) else value
+
+
 def _translated(
-    sources: Sequence[Source], entry: _Entry, new_key: Callable[..., Any], key_of: Callable[[Handle], Any]
+    sources: Sequence[Source],
+    steps: Iterable[PickledTask],
+    entry: _Entry,
+    new_key: Callable[..., Any],
+    key_of: Callable[[Handle], Any],
 ) -> tuple[dict[Any, task_spec.Task], list[Any]]:
     """Return Dask's graph for some values, and their keys.
 
@@ -423,7 +460,7 @@ def _translated(
         return values[source]
 
     wanted = {source for source in sources if type(source) is Task}
-    for task, pickled, dependencies in calls(sources):
+    for task, pickled, dependencies in steps:
         parcel = constant(task)
         if parcel is None:
             values[task] = add(task.name, entry, pickled, *map(value, dependencies))
@@ -442,7 +479,8 @@ def standalone(tasks: Mapping[Any, Task]) -> dict[Hashable, object]:
         content = [one.key if isinstance(one, task_spec.TaskRef) else one for one in args]
         return f"{name}-{hashlib.sha256(pickle.dumps((next(iter(tasks)), content))).hexdigest()[:32]}"
 
-    graph, keys = _translated(list(tasks.values()), (call,), new_key, lambda handle: handle.reference.key)
+    sources = list(tasks.values())
+    graph, keys = _translated(sources, calls(sources), (call,), new_key, lambda handle: handle.reference.key)
     aliases = {alias: task_spec.Alias(alias, key) for alias, key in zip(tasks, keys, strict=True)}
     return {**graph, **aliases}
 

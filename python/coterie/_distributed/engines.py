@@ -6,7 +6,6 @@ import weakref
 from typing import Any
 
 from coterie._base.address import Address, safe_repr, wrong_address
-from coterie._base.warning import warn_caller
 from coterie._distributed import clusters
 from coterie._distributed.graph import Engine
 from coterie._distributed.on_pool import PoolEngine
@@ -30,9 +29,9 @@ def open_engine(engine: Any, processes: int | None = None) -> Engine:
         runtime = engine._check_running()  # noqa: SLF001 - the method is named as in multiprocessing
         if runtime.backend.cluster is not None:
             if names := runtime.backend.cluster.own_settings:
-                warn_caller(
-                    f"only a pool's own calls get its {' and '.join(names)}; this computation uses only the "
-                    "pool's cluster. Do the setup inside your functions, and pass the cluster's address as engine="
+                raise ConfigError(
+                    f"only a pool's own calls get its {' and '.join(names)}, and this computation would run without. "
+                    "Pass the cluster's address as engine=, and do any setup inside your functions"
                 )
             own: Engine = runtime.backend.cluster.engine
             return own
@@ -45,9 +44,11 @@ def open_engine(engine: Any, processes: int | None = None) -> Engine:
             import distributed  # noqa: F401 - so that its absence is explained
         else:
             import ray  # noqa: F401 - the same
-    except ImportError:
+    except ImportError as error:
         package = "distributed" if kind == "dask" else "'ray[client]'"
-        raise ConfigError(f"engine={safe_repr(engine)} needs {kind.title()}: pip install {package}") from None
+        raise ConfigError(
+            f"engine={safe_repr(engine)} needs {kind.title()}, which cannot be imported ({error}): pip install {package}"
+        ) from error
     with clusters.lock:
         if kind == "dask":
             from coterie._distributed import dask as dask_engine

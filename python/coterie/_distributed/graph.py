@@ -51,7 +51,7 @@ class Output(NamedTuple):
 class Handle:
     """A result that stays on the workers until this object is dropped. It keeps the connection open."""
 
-    __slots__ = ("engine", "graph", "reference")
+    __slots__ = ("engine", "graph", "modules", "reference")
 
     def __init__(self, engine: Engine, reference: Any, graph: Any = None) -> None:
         #: `reference` is a Dask future or a Ray object reference.
@@ -60,6 +60,8 @@ class Handle:
         #: The engine's record of the tasks that were started together with this one. Its `total` attribute is the
         #: number of those tasks.
         self.graph = graph
+        #: The program's modules that the value may refer to.
+        self.modules = frozenset[str]()
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(
@@ -87,6 +89,8 @@ def constant(task: Task) -> Parcel | None:
 
 #: A reference to a value on a worker.
 Source = Task | Output | Handle
+#: A task, its pickled call, and its dependencies.
+PickledTask = tuple[Task, Parcel, list[Source]]
 
 
 #: The memory per task, in bytes, to plan for if the workers are not known yet. It is that of a small worker.
@@ -208,7 +212,7 @@ class Polled(Engine):
         """Cancel the tasks that have not run."""
 
 
-def calls(sources: Iterable[Source]) -> Iterator[tuple[Task, Parcel, list[Source]]]:
+def calls(sources: Iterable[Source]) -> Iterator[PickledTask]:
     """Yield each task of a graph after its dependencies, with its pickled call and those dependencies."""
     dump = Dumper(WorkerNamespace())
     seen: set[Task] = set()

@@ -13,7 +13,7 @@ from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
 
 from coterie._distributed.cancellation import checked
-from coterie._distributed.modules import reserved, reserved_for_task
+from coterie._distributed.imports import find_needed_modules
 from coterie._distributed.tasks import Parcel, opened, packed
 from coterie._pool.functions import CallStyle, call_with
 from coterie._pool.worker import Codec
@@ -47,6 +47,11 @@ class _PoolState(initialized.Record):
         super().__init__(is_worker=True)
         self.is_ready = False
         self.globals: list[_Global] = []
+        self._modules: dict[str, object] = {}
+
+    def is_outdated(self) -> bool:
+        """Return whether a module has been imported anew since the initializer ran."""
+        return any(sys.modules.get(name) is not module for name, module in self._modules.items())
 
     def initialize(self, initializer: Callable[..., object], arguments: tuple[object, ...]) -> None:
         names = {module_name(each.__globals__) for each in reached(initializer, arguments)[0]} - {"__main__"}
@@ -57,14 +62,13 @@ class _PoolState(initialized.Record):
             for module in before.keys() & self.namespaces.keys()
             for name in self.namespaces[module][1]
         ]
-        reserved.update((id(each.namespace), each.name) for each in self.globals)
+        self._modules = find_needed_modules()
         self.swap()
         self.is_ready = True
 
     def swap(self) -> None:
         """Put this pool's values into the imported modules, or on the next call, restore the original values."""
         for each in self.globals:
-            reserved.symmetric_difference_update({(id(each.namespace), each.name)})
             value = each.other
             each.other = each.namespace.pop(each.name, _ABSENT)
             if value is not _ABSENT:
@@ -124,7 +128,8 @@ def run(
     """
     codec = Codec()
     with _lock:
-        state = _states[pool] = _states.pop(pool) if pool in _states else _PoolState()
+        known = _states.pop(pool, None)
+        state = _states[pool] = _PoolState() if known is None or known.is_outdated() else known
         if len(_states) > _POOLS_MAX:
             # Pools without an initializer are evicted first.
             del _states[min(list(_states)[:-1], key=lambda each: _states[each].is_ready)]
@@ -142,7 +147,6 @@ def run(
             if getattr(module, "random", None) is random:
                 vars(module)["random"] = random.Random()  # noqa: S311 - not for secrets
         with _turns.take(state, alone=is_seeded):
-            reserved_for_task.set(frozenset(reserved))
             # Unpickle the function for each chunk, so that a chunk does not see other chunks' changes to it.
             function = pickle.loads(definition)
             (context := copy_context()).run(_arguments.set, arguments)

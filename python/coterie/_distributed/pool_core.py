@@ -22,10 +22,12 @@ from contextvars import ContextVar, copy_context
 from typing import Any, NamedTuple
 
 from coterie._coterie import PoolEncoder
-from coterie._distributed import clusters, differences, pool_chunks
+from coterie._distributed import clusters, modules, pool_chunks
 from coterie._distributed.clusters import Cluster
 from coterie._distributed.engines import open_engine
 from coterie._distributed.graph import Handle, Task
+from coterie._distributed.imports import Report
+from coterie._distributed.program import Check
 from coterie._distributed.tasks import Parcel, opened, packed, size_of
 from coterie._pool import seeds
 from coterie._pool.functions import CallStyle, Dumper
@@ -58,20 +60,21 @@ class Pickle:
         self.is_large = len(data) > _LARGE
         self._handle: Handle | None = None
 
+    @functools.cached_property
+    def modules(self) -> frozenset[str]:
+        """The program's modules that the pickle refers to."""
+        return modules.find_referenced([self._data])
+
     def __reduce__(self) -> tuple[object, ...]:
         _arguments.get().append(self)
         return pool_chunks.argument, (len(_arguments.get()) - 1,)
 
     def argument(self, engine: Cluster) -> bytes | Handle:
-        """Return the value to pass to a task.
-
-        A large pickle is passed as the result of another task, because such a result, unlike scattered data, survives
-        the death of its worker.
-        """
+        """Return the value to pass to a task."""
         if not self.is_large:
             return self._data
         if self._handle is None or self._handle.engine is not engine:
-            (self._handle,) = engine.start([Task("function", bytes, self._data)])
+            self._handle = engine.store("function", self._data)
         return self._handle
 
 
@@ -81,6 +84,8 @@ class RemoteFunction(NamedTuple):
     name: str
     style: CallStyle
     definition: Pickle
+    #: The check for each set of modules that chunks need. So a map reads the globals once, and not for each chunk.
+    checks: dict[frozenset[str], Check]
 
 
 class _Chunk:
@@ -94,6 +99,7 @@ class _Chunk:
         self.items = items
         self.parcel: Parcel | None = None
         self.arguments: list[Pickle] = []
+        self.check: Check
         self.future: Future[Any] | None = None
         self.deaths = 0
         self.began = 0.0
@@ -109,6 +115,7 @@ class RemoteCore:
         self._dump = Dumper(WorkerNamespace())
         # Open the cluster first, because that lets its own objects be pickled.
         self.engine = self._open()
+        self._programs = self.engine.programs
         begin = (options.initializer, options.initargs)
         self._initializer = None if options.initializer is None else Pickle(self._dump.function(begin)[0])
         #: The number of tasks that can run at a time.
@@ -154,6 +161,7 @@ class RemoteCore:
             "initializer=": options.initializer,
             "seed=": options.seed is not None,
             "resources=": options.resources,
+            "settings=": options.settings is not True,
         }
         return [name for name, value in given.items() if value]
 
@@ -173,7 +181,7 @@ class RemoteCore:
         name = getattr(inner, "__name__", type(inner).__name__)
         # Dask derives a task's name from its key, and stops at the first word that contains anything but letters.
         name = "-".join(re.findall("[A-Za-z_]+", self._options.name or name)) or "call"
-        return RemoteFunction(name, style, Pickle(self._dump.function(function)[0]))
+        return RemoteFunction(name, style, Pickle(self._dump.function(function)[0]), {})
 
     def open_map(self, chunk: int, is_sorted: bool, is_observed: bool, _is_together: bool) -> Job:
         job = self.open_calls(is_observed)
@@ -207,7 +215,16 @@ class RemoteCore:
             chunk.items = []
             with self.changed:
                 self._counts["ahead"] += size_of(chunk.parcel)
+            chunk.check = self._check_for(chunk, chunk.parcel)
         return chunk.parcel
+
+    def _check_for(self, chunk: _Chunk, items: Parcel) -> Check:
+        pickles = filter(None, (self._initializer, chunk.function.definition, *chunk.arguments))
+        needed = modules.find_referenced([items[0]]).union(*(each.modules for each in pickles))
+        checks = chunk.function.checks
+        if needed not in checks:
+            checks[needed] = self._programs.describe(needed, self._options.settings)
+        return checks[needed]
 
     def forget(self, chunk: _Chunk) -> None:
         """Remove a chunk that has ended or was withdrawn."""
@@ -283,7 +300,7 @@ class RemoteCore:
 
     def _submit(self, chunk: _Chunk) -> None:
         options = self._options
-        (name, style, definition) = chunk.function
+        name, style, definition, _ = chunk.function
         try:
             if not self.engine.is_open and self.engine.close.alive and not self.engine.is_ours:
                 self._reconnect()
@@ -293,7 +310,7 @@ class RemoteCore:
             pool = (self._id, options.seed is not None, initializer)
             arguments = [one.argument(engine) for one in chunk.arguments]
             task = Task(name, pool_chunks.run, *pool, definition.argument(engine), style, parcel, arguments)
-            chunk.future = engine.submit(task, options.resources or {})
+            chunk.future = engine.submit(task, chunk.check.program, options.resources or {})
         except Exception as error:  # noqa: BLE001 - it becomes the error of the chunk's items
             self._fail_chunk(chunk, error)
         else:
@@ -314,12 +331,6 @@ class RemoteCore:
         """Deliver the results of a chunk that has ended, or cancel a chunk that is still running."""
         if chunk is None or chunk.future is None:
             return
-        if not self._is_stopped and chunk.future.done():
-            try:
-                differences.warn()
-            except RuntimeWarning as warning:  # warnings are errors: this call fails, and the pool goes on
-                self._fail_chunk(chunk, warning)
-                return
         if chunk.future.cancel():
             if not self._is_stopped:
                 self._fail_chunk(chunk, CancelledError())
@@ -334,13 +345,27 @@ class RemoteCore:
                 self._submit(chunk)
             else:
                 self._fail_chunk(chunk, error)
-        elif isinstance(outcomes := chunk.future.result(), bytes):
+        elif isinstance(outcomes := chunk.future.result(), Report):
+            self._compare(chunk, outcomes)
+        elif isinstance(outcomes, bytes):
             self._fail("initializer", outcomes)
         else:
             received = sum(len(value) if failed else size_of(value) for failed, value in outcomes)
             spent = int((time.monotonic() - chunk.began) * 1e9)
             self._counts.update(tasks=1, nanoseconds=spent, received=received)
             self._deliver(chunk, [_read(index, *each) for index, each in enumerate(outcomes, chunk.first)])
+
+    def _compare(self, chunk: _Chunk, report: Report) -> None:
+        """Submit a chunk again, which a worker has answered with its digests, unless a global differs."""
+        try:
+            chunk.check.compare(report)
+        except ConfigError as error:
+            self._fail_chunk(chunk, error)
+            return
+        if chunk.job.is_dropped:
+            self._fail_chunk(chunk, CancelledError())
+        else:
+            self._submit(chunk)
 
     def _pass_on(self) -> None:
         while (job := self._notices.get()) is not None:

@@ -13,14 +13,13 @@ from typing import Any, NamedTuple
 import ray
 
 from coterie._base.interrupts import FirstInterruptDelayed
-from coterie._distributed import differences, local_ray, modules, ray_objects
+from coterie._distributed import local_ray, ray_objects
 from coterie._distributed.clusters import PERSIST_AGAIN, Cluster, kept, lock, named
-from coterie._distributed.graph import Handle, Output, Source, Task, calls, constant
-from coterie._distributed.scope import task_options
+from coterie._distributed.graph import Handle, Output, PickledTask, Source, Task, calls, constant
+from coterie._distributed.imports import Program
 from coterie._distributed.tasks import VERSIONS, Parcel, enter, failure_in, size_of, unfit
 from coterie._pool import cpus
 from coterie._pool.progress import INTERVAL
-from coterie._serialization.reducing import CLUSTER_REDUCERS
 from coterie.exceptions import ConfigError, UnavailableError, WorkerDiedError
 
 # A shared argument smaller than this many bytes is embedded in each task.
@@ -132,8 +131,8 @@ class RayCluster(Cluster):
 
         self._function = ray.remote(coterie)
         self._variants: dict[tuple[str, int, str], Any] = {}
-        self._modules: modules.Modules | None = None
-        self._modules_reference: object = None
+        # The last program, and its reference.
+        self._stored: tuple[Program | None, object] = (None, None)
 
     @property
     def is_open(self) -> bool:
@@ -149,28 +148,43 @@ class RayCluster(Cluster):
             return float(ray.cluster_resources().get("memory", math.inf)) / self.size
 
     def _remote(
-        self, task: Task, pickled: Parcel, inputs: list[object], count: int, options: Mapping[str, object]
+        self,
+        task: Task,
+        program: object,
+        pickled: Parcel,
+        inputs: list[object],
+        count: int,
+        options: Mapping[str, object],
     ) -> list[ray.ObjectRef]:
         """Submit a task, and return `count` references: one for each value of `run_task`, or one for all."""
         variant = (task.name, count, repr(options))
         if variant not in self._variants:
             self._variants[variant] = self._function.options(name=task.name, num_returns=count, **options)
-        # A worker unpickles arguments in order: the modules first, and then the values that may need them.
-        args = VERSIONS, self._modules_reference, pickled, *inputs
+        # A worker unpickles arguments in order: the program first, and then the values that may need its modules.
+        args = VERSIONS, program, pickled, *inputs
         references = self._variants[variant].remote(task.outputs, options.get("max_retries", 0), *args)
         return references if count > 1 else [references]
 
-    def _send_modules(self) -> None:
+    def _send(self, program: Program | None) -> object:
+        """Return what stands for the program among a task's arguments."""
         self.require_open()
-        if (sent := modules.of_script(CLUSTER_REDUCERS)) is not self._modules:
-            self._modules_reference = sent and _put(sent)
-            self._modules = sent
+        stored, reference = self._stored
+        if stored is not program:
+            reference = program and _put(program)
+            self._stored = program, reference
+        return reference
 
-    def start(self, sources: Sequence[Source]) -> list[Handle]:
-        self._send_modules()
+    def _start(
+        self,
+        sources: Sequence[Source],
+        steps: Iterable[PickledTask],
+        program: Program | None,
+        options: Mapping[str, Any],
+    ) -> list[Handle]:
+        sent = self._send(program)
         graph = _Graph()
         results = dict[Task, list[object]]()
-        options = _options(**task_options.get())
+        options = _options(**options)
 
         def value(source: Source) -> object:
             if isinstance(source, Handle):
@@ -179,13 +193,13 @@ class RayCluster(Cluster):
 
         wanted = {source for source in sources if type(source) is Task}
         try:
-            for task, pickled, dependencies in calls(sources):
+            for task, pickled, dependencies in steps:
                 parcel = constant(task)
                 if parcel is None or task in wanted:
                     inputs = list(map(value, dependencies))
                     count = 1 + (1 if task.outputs is None else task.outputs)
                     with _delaying_ctrl_c():
-                        results[task] = self._remote(task, pickled, inputs, count, options)
+                        results[task] = self._remote(task, sent, pickled, inputs, count, options)
                         graph.pending.append(results[task][-1])
                 else:
                     results[task] = [parcel if size_of(parcel) < _SMALL else _put(parcel)]
@@ -210,10 +224,6 @@ class RayCluster(Cluster):
             _check(_take_markers(handles))
             return False
         _check(markers)
-        if self._modules is not None:
-            # The workers of earlier tasks may differ too. A failure among those tasks does not concern these values.
-            with contextlib.suppress(ray.exceptions.RayError):
-                _check(marker for marker in _take_markers(handles) if marker.failure is None)
         return True
 
     def _unfinished(self, graphs: list[_Graph]) -> int | None:
@@ -237,12 +247,12 @@ class RayCluster(Cluster):
     def ask_for(self, pool: str, tasks: int) -> int:  # noqa: ARG002 - Ray's autoscaler counts the tasks that wait
         return 0 if self.is_ours else max(0, min(self.size, tasks - self.size))
 
-    def submit(self, task: Task, resources: Mapping[str, float]) -> Future[object]:
-        self._send_modules()
+    def submit(self, task: Task, program: Program | None, resources: Mapping[str, float]) -> Future[object]:
+        sent = self._send(program)
         ((_, pickled, handles),) = calls([task])
         inputs = [self.own(handle) for handle in handles]  # type: ignore[arg-type]
         # Disable Ray's retries, because the pool retries tasks itself.
-        references = self._remote(task, pickled, inputs, 1, _options(resources) | {"max_retries": 0})
+        references = self._remote(task, sent, pickled, inputs, 1, _options(resources) | {"max_retries": 0})
         result: Future[object] = Future()
 
         def arrived(future: Future[Any]) -> None:
@@ -289,13 +299,10 @@ class RayCluster(Cluster):
 class _Marker(NamedTuple):
     """The last value of a task. If the task or one of its inputs has failed, it also takes the place of the results."""
 
-    differences: list[differences.Difference]
     failure: RuntimeError | None
 
 
-def run_task(
-    outputs: int | None, retries: int, versions: str, sent: modules.Modules | None, *args: Any
-) -> object:
+def run_task(outputs: int | None, retries: int, *args: Any) -> object:
     """Run a task on a worker, and return its results and its marker.
 
     An exception is not raised, because Ray would log each reference to it that the program does not read.
@@ -305,8 +312,8 @@ def run_task(
     result: Any = None
     marker = next((one for one in args if isinstance(one, _Marker)), None)
     if marker is None:
-        result, failure = _attempt(retries, versions, sent, *args)
-        marker = _Marker(sent.differences() if sent else [], failure)
+        result, failure = _attempt(retries, *args)
+        marker = _Marker(failure)
     if not count:
         return marker
     if marker.failure is not None:
@@ -336,12 +343,10 @@ def _take_markers(handles: Sequence[Handle]) -> list[Any]:
 
 
 def _check(values: Iterable[object]) -> None:
-    """Note the differences that the markers among values report, and raise the first failure."""
+    """Raise the first failure that the markers among values report."""
     for marker in values:
-        if isinstance(marker, _Marker):
-            differences.note(marker.differences)
-            if marker.failure is not None:
-                raise marker.failure
+        if isinstance(marker, _Marker) and marker.failure is not None:
+            raise marker.failure
 
 
 def _options(resources: Mapping[str, float] | None = None, retries: int = 0) -> dict[str, object]:

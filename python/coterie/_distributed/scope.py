@@ -16,6 +16,8 @@ if TYPE_CHECKING:
 chosen: ContextVar[object] = ContextVar("engine", default=None)
 #: The computation's `retries` and `resources` options, if any. They apply to each task that it starts.
 task_options: ContextVar[Mapping[str, Any]] = ContextVar("task_options", default=MappingProxyType({}))
+#: The argument `settings` of the computation, or else of the enclosing `use_engine` block.
+selected_settings: ContextVar[bool | tuple[str, ...]] = ContextVar("selected_settings", default=True)
 
 
 def is_client(thing: object) -> bool:

@@ -10,9 +10,8 @@ import sys
 from typing import Any, NamedTuple
 
 from coterie._coterie import version
-from coterie._distributed import cancellation, modules
-from coterie._distributed.differences import Difference
-from coterie._distributed.scope import chosen, is_dask_worker
+from coterie._distributed import cancellation, imports
+from coterie._distributed.scope import chosen
 from coterie._pool import limits
 from coterie._pool.failures import dump_failure, rebuild_error
 from coterie._pool.functions import Dumper
@@ -62,23 +61,17 @@ def unfit(workers: dict[str, str], wanted: str = VERSIONS) -> ConfigError:
     return ConfigError(f"{named}. Install {wanted} on all workers to match this program")
 
 
-def enter(versions: str, sent: modules.Modules | str | None, pickled: Parcel, *values: object) -> object:
-    """Prepare this worker for a client, and run a task with `call`. `sent` is the client's modules or their digest."""
-    modules.reserved_for_task.set(frozenset())
+def enter(versions: str, program: imports.Program | bytes | None, pickled: Parcel, *values: object) -> object:
+    """Prepare this worker for a program, and run a task with `call`.
+
+    If the client has yet to compare the globals, return an `imports.Report` instead.
+    """
     try:
         if versions != VERSIONS:
             raise unfit({f"{os.getpid()} on {socket.gethostname()}": VERSIONS}, versions)  # noqa: TRY301 - it is sent back like a task's error
         _limit_threads()
-        if (sent := modules.received.get(sent) if isinstance(sent, str) else sent) is None:
-            return call(pickled, *values)
-        sent.activate()
-        sent.assign()
-        try:
-            return call(pickled, *values)
-        finally:
-            # On Ray, the task returns the differences.
-            if is_dask_worker() and (differences := sent.differences()):
-                _publish(sent.sender, tuple(differences))
+        with imports.running(program) as report:
+            return call(pickled, *values) if report is None else report
     except BaseException as error:
         if cancellation.is_stop(error):
             raise
@@ -105,12 +98,6 @@ def call(pickled: Parcel, *values: Any) -> object:
         return function(*(list(map(value, arg)) if type(arg) is list else value(arg) for arg in args))
     finally:
         chosen.reset(token)
-
-
-@functools.lru_cache
-def _publish(sender: str, differences: tuple[Difference, ...]) -> None:
-    """Send differences to a Dask client, once. An event takes the same way as the news that the task has ended."""
-    sys.modules["distributed"].get_worker().log_event(f"coterie-{sender}", differences)
 
 
 def failure_in(carrier: BaseException) -> BaseException | None:

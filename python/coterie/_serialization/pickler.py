@@ -11,7 +11,7 @@ from typing import Any
 
 import cloudpickle  # type: ignore[import-untyped,unused-ignore]
 
-from coterie._serialization.reducing import Reducers
+from coterie._serialization.reducing import CLUSTER_REDUCERS, Reducers
 
 #: Returns the reduction of an object, NotImplemented to leave it to pickle, or None to leave it to the pickler.
 Override = Callable[[Any], object]
@@ -32,7 +32,7 @@ class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc,unused-ignore]
     ) -> None:
         self._override = override
         # Set the dispatch table before `super().__init__`, which is the only place where a pickler reads it.
-        self.dispatch_table = _cloudpickle_reducers() | (reducers or {})
+        self.dispatch_table = _cloudpickle_reducers() | CLUSTER_REDUCERS | (reducers or {})
         super().__init__(file, protocol=pickle.HIGHEST_PROTOCOL, buffer_callback=take)
 
     def reducer_override(self, obj: Any) -> object:

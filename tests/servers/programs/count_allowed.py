@@ -1,7 +1,7 @@
-"""Twice counts the numbers that `rules` allows, for each number of blocked ones. Prints the counts and all warnings."""
+"""Counts the numbers that `rules` allows. Each further argument holds the number of blocked ones, and `settings`."""
 
+import ast
 import sys
-import warnings
 
 import joblib
 import numpy as np
@@ -13,54 +13,49 @@ import coterie.joblib
 from coterie import bag
 
 coterie.joblib.register()
-engine, way, *sizes = sys.argv[1:]
+engine, way, *steps = sys.argv[1:]
 numbers = range(0, 30_000, 100)
-elements = bag.from_sequence(numbers, npartitions=2)
 
 
-def on_pool(*initializer):
-    with coterie.Pool(1, *initializer, engine=engine) as pool:
+def on_bag(**options):
+    allowed = bag.from_sequence(numbers, npartitions=2).filter(rules.is_allowed)
+    return allowed.count().compute(engine=engine, **options)
+
+
+def on_pool(**options):
+    with coterie.Pool(1, engine=engine, **options) as pool:
         return sum(pool.map(rules.is_allowed, numbers))
 
 
-def on_executor():
-    with coterie.Executor(1, engine=engine) as executor:
+def on_executor(**options):
+    with coterie.Executor(1, engine=engine, **options) as executor:
         return sum(executor.map(rules.is_allowed, numbers, chunksize=100))
 
 
-def on_joblib():
-    with joblib.parallel_config("coterie", engine=engine):
+def on_joblib(**options):
+    with joblib.parallel_config("coterie", engine=engine, **options):
         return sum(joblib.Parallel(batch_size=100)(map(joblib.delayed(rules.is_allowed), numbers)))
 
 
-def with_argument():
-    blocked, rules.BLOCKED = rules.BLOCKED, set()  # as the warning advises
-    count = elements.map(lambda number, blocked: rules.is_allowed(number) and number not in blocked, blocked)
-    return count.sum().compute(engine=engine)
-
-
-def on_array():
+def count_in_array():
     blocks = da.arange(0, 30_000, 100, chunks=100)
-    allowed = blocks.map_blocks(lambda block: np.array(list(map(rules.is_allowed, block))), dtype=bool)
-    return allowed.sum().compute(engine=engine)
+    return blocks.map_blocks(
+        lambda block: np.array([*map(rules.is_allowed, block)]), meta=np.ones(0, bool)
+    ).sum()
 
 
-WAYS = {
-    "bag": lambda: elements.filter(rules.is_allowed).count().compute(engine=engine),
-    "array": on_array,
-    "pool": on_pool,
-    "executor": on_executor,
-    "joblib": on_joblib,
-    "argument": with_argument,
-    "loading": lambda: elements.filter(rules.is_allowed_after_loading).count().compute(engine=engine),
-    "initializer": lambda: on_pool(rules.block, [len(rules.BLOCKED)]),
-}
-warnings.simplefilter("ignore")
-warnings.simplefilter("always", RuntimeWarning)
-warnings.showwarning = lambda message, *_: print(message)
-for number in range(30_000):
-    rules.is_allowed(number)
-for size in sizes:
-    for _ in range(2):
-        rules.block(int(size))
-        print(WAYS[way]())
+def on_array(**options):
+    return count_in_array().compute(engine=engine, **options)
+
+
+def on_block(**options):
+    with coterie.use_engine(engine, **options):
+        return int(count_in_array())
+
+
+for size, settings in map(ast.literal_eval, steps):
+    rules.BLOCKED = set(range(size))
+    try:
+        print(globals()[f"on_{way}"](**{} if settings is None else {"settings": settings}))
+    except coterie.ConfigError as error:
+        print(error)

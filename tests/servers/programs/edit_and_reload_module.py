@@ -7,9 +7,11 @@ import tuned
 import coterie
 import coterie.bag as db
 
+NAMED = ["tuned.FACTOR", "tuned.OFFSETS"]
+
 
 def there():
-    return db.from_sequence([1]).map(tuned.scale).compute(engine=sys.argv[1])[0]
+    return db.from_sequence([1]).map(tuned.scale).compute(engine=sys.argv[1], settings=NAMED)[0]
 
 
 file = pathlib.Path(tuned.__file__)
@@ -26,7 +28,7 @@ tuned.FACTOR = 5
 assert there() == tuned.scale(1) == 5
 tuned.OFFSETS.append(1)
 assert there() == 15
-with coterie.Pool(1, tuned.begin, (100,), engine=sys.argv[1]) as pool:
+with coterie.Pool(1, tuned.begin, (100,), engine=sys.argv[1], settings=NAMED) as pool:
     assert pool.apply(tuned.scale, (1,)) == 110
     tuned.FACTOR = 2
     assert pool.apply(tuned.scale, (1,)) == 110

@@ -48,7 +48,7 @@ else:
     raise AssertionError
 
 # Each step has a new object, because a worker remembers those that it has read.
-with coterie.Pool(2, remember, (ray.put(1),), engine=engine) as pool:
+with coterie.Pool(2, remember, (ray.put(1),), engine=engine, settings=["tables.TABLE"]) as pool:
     assert pool.apply(lambda: read(remembered)) == 1
     # The program keeps none of these references.
     pending = pool.map_async(read, [ray.put(number) for number in range(5)])

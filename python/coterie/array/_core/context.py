@@ -72,7 +72,7 @@ class ComputeContext:
     progress: Progress | None = None
     #: The `progress` setting for the last run on a cluster, which draws its own bar.
     cluster_progress: bool | Watcher = False
-    #: The settings `retries` and `resources`, which apply to each task on a cluster.
+    #: The options `retries`, `resources` and `settings`, which apply to each task on a cluster.
     task_options: Mapping[str, object] = field(default_factory=dict)
     #: The elements that the request has computed for each `nested.Nested` function.
     nested: dict[object, NDArray] = field(default_factory=dict)

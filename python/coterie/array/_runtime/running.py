@@ -68,6 +68,7 @@ def compute(
     optimize_graph: bool = True,  # noqa: ARG001 - dask's parameter
     retries: int = 0,
     resources: Mapping[str, float] | None = None,
+    settings: Iterable[str] | bool | None = None,
     **dask: object,
 ) -> tuple[Any, ...]:
     """Compute several arrays together, so that inputs which they share are read only once.
@@ -99,6 +100,8 @@ def compute(
         How many times a cluster retries a task that has raised an exception.
     resources : dict, optional
         The resources that each task on a cluster needs, such as ``{"GPU": 1}``.
+    settings : list of str, optional
+        The modules or globals whose current values a cluster's workers get, as for :func:`coterie.use_engine`.
     **dask
         Settings of dask's schedulers, which have no effect: `pool`, `chunksize`,
         `rerun_exceptions_locally`.
@@ -150,7 +153,7 @@ def compute(
     >>> da.compute({"least": x.min(), "all": [x]})
     ({'least': np.int64(0), 'all': [array([0, 1, 2, 3, 4])]},)
     """
-    settings: _Settings = {
+    options: _Settings = {
         "scheduler": scheduler,
         "num_workers": num_workers,
         "threads": threads,
@@ -159,11 +162,12 @@ def compute(
         "engine": engine,
         "retries": retries,
         "resources": resources,
+        "settings": settings,
         **dask,
     }
 
     def computed(arrays: Sequence[object]) -> tuple[object, ...]:
-        with request(arrays, **settings) as context:
+        with request(arrays, **options) as context:
             return run(context, arrays)
 
     if not traverse or all(isinstance(one, Array) for one in args):
@@ -171,7 +175,7 @@ def compute(
     if arrays_in(args):
         args = containers.admit_dask_arrays(args)
     results = containers.replace_all_arrays(computed, args)
-    return containers.compute_others(context_for([], **settings), results)
+    return containers.compute_others(context_for([], **options), results)
 
 
 def persist(*args: object, **settings: Any) -> tuple[Any, ...]:
@@ -244,6 +248,7 @@ def _new_context(
     engine: object = None,
     retries: int = 0,
     resources: Mapping[str, float] | None = None,
+    settings: Iterable[str] | bool | None = None,
     **dask: object,
 ) -> ComputeContext:
     if unknown := dask.keys() - _SCHEDULING:
@@ -254,8 +259,10 @@ def _new_context(
         scheduler = "sync"
     chosen = choice.choose(engine, scheduler, lambda: _default_engine_of(arrays))
     opened = None if chosen is None else choice.opened(chosen)
-    options = {"retries": retries, "resources": resources}
-    choice.scheduling(opened, options)  # validates them
+    options = {"retries": retries, "resources": resources, "settings": settings}
+    choice.refuse_settings_for_pool(opened, settings)
+    with choice.scheduling(opened, options):
+        pass  # this validates them
     if opened is not None and memory_limit is not None:
         raise ConfigError("memory_limit applies only to this machine; it cannot be combined with engine=")
     return replace(

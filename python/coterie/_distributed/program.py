@@ -1,0 +1,123 @@
+"""The client's side: what a cluster gets of the program, and the comparison of globals.
+
+A cluster gets no value that `settings` does not name, and no digest of one. So the first task of a program is answered
+with a `Report` of its worker's digests. If they match, later tasks carry them, and each worker compares its own. The report
+also names the modules that the imports lack, as one that loads plugins does; the next attempt brings them along.
+"""
+
+from __future__ import annotations
+
+import pickle
+import sys
+import threading
+import uuid
+
+from coterie._base.warning import warn_caller
+from coterie._distributed import imports, modules
+from coterie._distributed.imports import Program, Report, Settings
+from coterie._serialization.settings.digests import Digester, Digests, create_refusal
+from coterie._serialization.settings.named import Selection, find_named_variables
+from coterie._serialization.settings.snapshots import Snapshot
+
+# How many checks a connection remembers.
+_CHECKS_MAX = 32
+
+
+class Check:
+    """The program that tasks carry, and this process's digests, which stay here."""
+
+    def __init__(
+        self, digester: Digester, needed: frozenset[str], selection: Selection, settings: Settings | None
+    ) -> None:
+        self._digester = digester
+        self._needed = needed
+        self._selection = selection
+        self._settings = settings
+        self._digests, self.program = self._describe(uuid.uuid4().hex)
+
+    def _describe(self, token: str) -> tuple[dict[str, Digests], Program]:
+        sources = modules.read_needed(self._needed)
+        others = frozenset() if self._selection is False else modules.find_own().difference(sources)
+        digests = {name: self._digester.digest_module(name) for name in sources if self._selection is True}
+        expected: dict[str, Digests] | None = None if sources else {}
+        return digests, Program(
+            token, imports.this_process(), sources, others, self._settings, bool(digests), expected
+        )
+
+    def is_current(self, settings: Settings | None) -> bool:
+        """Return whether the program is still as it was."""
+        digests, program = self._describe(self.program.token)
+        is_same = program._replace(expected=self.program.expected) == self.program
+        return is_same and digests == self._digests and settings == self._settings
+
+    @property
+    def is_due(self) -> bool:
+        """Whether a worker answers `program` with a report."""
+        return self.program.expected is None
+
+    def compare(self, report: Report) -> None:
+        """Raise `ConfigError` if a global differs from a worker's. Otherwise tasks can be submitted again."""
+        if report.token != self.program.token:  # it is about an earlier attempt
+            return
+        if report.missing:
+            self._needed |= report.missing
+            others = self.program.others - report.missing  # their files may be gone
+            self._digests, program = self._describe(uuid.uuid4().hex)
+            self.program = program._replace(others=program.others & others)
+        elif names := report.find_differences(self._digests):
+            raise create_refusal(names)
+        elif self.is_due:
+            self.program = self.program._replace(expected=report.select(self._digests))
+
+
+class Programs:
+    """Describes this program for one cluster. A check that has passed is reused until something changes."""
+
+    def __init__(self) -> None:
+        self._lock = threading.RLock()
+        self._digester = Digester()
+        self._checks: dict[tuple[frozenset[str], Selection], Check] = {}
+        self._named: dict[tuple[str, ...], _NamedSettings] = {}
+
+    def describe(self, needed: frozenset[str], selection: Selection) -> Check:
+        """Return the check for tasks that refer to the `needed` modules."""
+        with self._lock:
+            if (outer := imports.current.get()) is not None and selection is True:
+                inherited = Check(self._digester, frozenset(), selection, None)
+                inherited.program = outer  # a task's own computations belong to its client's program
+                return inherited
+            settings = None
+            if isinstance(selection, tuple) and selection:
+                named = self._named.setdefault(selection, _NamedSettings(selection))
+                settings = named.read()
+                needed |= named.modules
+            check = self._checks.pop((needed, selection), None)
+            if check is None or not check.is_current(settings):
+                check = Check(self._digester, needed, selection, settings)
+            self._checks[needed, selection] = check
+            if len(self._checks) > _CHECKS_MAX:
+                del self._checks[next(iter(self._checks))]
+            return check
+
+
+class _NamedSettings:
+    """Reads the globals that `settings` names."""
+
+    def __init__(self, names: tuple[str, ...]) -> None:
+        self._names = names
+        self._recorder = imports.NamedRecorder(names)
+        self._last: tuple[Snapshot, Settings] | None = None
+        #: The modules that are named as a whole, and those that the values refer to.
+        self.modules = frozenset[str]()
+
+    def read(self) -> Settings:
+        snapshot = self._recorder.take_snapshot()
+        if self._last is None or self._last[0].modules != snapshot.modules:
+            for notice in snapshot.notices if self._last is None else ():
+                warn_caller(notice)
+            variables = find_named_variables(self._names)
+            names = tuple(f"{module}.{name}" for module in snapshot.modules for name in variables[module])
+            pickled = pickle.dumps(snapshot._replace(notices=()))
+            self._last = snapshot, Settings(names, pickled)
+            self.modules = modules.find_referenced([pickled]).union(sys.modules.keys() & self._names)
+        return self._last[1]
