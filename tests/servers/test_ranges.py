@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import threading
+import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 import coterie
 import coterie.aio
 from coterie._cluster.backends.redis.keys import RedisKeys
+from coterie._cluster.client import watches_sync
 from coterie.client import Client
+from support.waiting import eventually
 
 OWN = [b"a", b"c", b"coterie", b"coterie.", b"coterie0", b"cow", b"users/ann", b"\xff"]
 RECIPE = b"coterie/object/prices/part"
@@ -167,6 +172,51 @@ def test_a_closed_watch_is_resumed_at_its_first_unread_event(client, read):
     assert (list(watch), watch.next_batch(0)) == ([], [])
     with client.watch("orders/", watch.next_revision) as resumed:
         assert next(resumed).revision == revisions[read]
+
+
+@pytest.mark.parametrize(
+    "url", ["etcd", "redis", "zookeeper"], indirect=True
+)  # members refuse a second reader
+def test_threads_that_share_a_watch_get_each_event_once(client, monkeypatch):
+    convert = watches_sync.events_of
+    seen = []
+
+    def convert_slowly(batch):
+        time.sleep(0.01)
+        return convert(batch)
+
+    def read():
+        while events := watch.next_batch():
+            seen.extend([event.revision for event in events])
+
+    monkeypatch.setattr(watches_sync, "events_of", convert_slowly)
+    with ThreadPoolExecutor(3) as pool, client.watch("orders/") as watch:
+        readers = [pool.submit(read) for _ in range(3)]
+        revisions = []
+        for number in range(30):
+            revisions.append(client.kv.put(f"orders/{number}", ""))
+            time.sleep(0.002)
+        eventually(lambda: len(seen) >= len(revisions))
+    assert [reader.result() for reader in readers] == [None] * 3
+    assert sorted(seen) == revisions
+
+
+@pytest.mark.parametrize("url", ["redis"], indirect=True)
+def test_a_watch_that_was_starting_when_its_loop_ended_delays_no_write(url):
+    client = coterie.aio.connect(url, timeout=30)
+
+    async def leave():
+        client.watch("orders/")
+        asyncio.get_running_loop().stop()
+
+    async def write():
+        async with client:
+            await asyncio.wait_for(client.kv.put("orders/1", "tea"), 30)
+            return await client.kv.get("orders/1")
+
+    with contextlib.closing(asyncio.new_event_loop()) as loop:
+        loop.run_until_complete(leave())
+    assert asyncio.run(write()) == b"tea"
 
 
 def test_a_watch_from_a_revision_that_the_store_has_not_reached_raises(client):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import struct
+import threading
 from abc import abstractmethod
 from collections.abc import Iterable, Sequence
 from math import inf
@@ -130,9 +131,19 @@ class RecordWatch(BackendWatch):
         self.next_revision = max(2, start)
         # The id of the revision before that, if it is known.
         self._last_id = last_id
+        self._reading = threading.Lock()
 
     def next(self, timeout: float | None) -> list[RawEvent] | None:
         until = inf if timeout is None else now() + timeout
+        # Threads take turns. Otherwise each would read the same revisions, and take the repetition for lost data.
+        if not self._reading.acquire(timeout=-1 if timeout is None else min(timeout, threading.TIMEOUT_MAX)):
+            return []
+        try:
+            return self._read(until)
+        finally:
+            self._reading.release()
+
+    def _read(self, until: float) -> list[RawEvent] | None:
         while not self._closed and not self._keys.is_closed():
             left = until - now()
             events: list[RawEvent] = []

@@ -17,7 +17,6 @@ from coterie._cluster.client.cores import Capabilities, HoldState, WatchState
 from coterie._cluster.client.deadlocks import HeldLocks
 from coterie._cluster.client.holders import Labels
 from coterie._cluster.client.holds import Holds, checked_ttl, shown
-from coterie._cluster.client.keys import RECIPES
 from coterie._cluster.client.values import Entry, Key, RawEvent
 from coterie.exceptions import StoppedError
 
@@ -258,11 +257,6 @@ class BaseWatch(Generic[_W]):
                 self._closed_at = self._core.next_revision
             self._is_closed = True
         self._core.close()
-
-    def _buffer(self, batch: list[RawEvent]) -> None:
-        if self._skips_recipes:
-            batch = [event for event in batch if not event[1][0].startswith(RECIPES)]
-        self._ready.extend(batch)
 
     def __repr__(self) -> str:
         start = "now on" if self.next_revision is None else f"revision {self.next_revision} on"

@@ -328,8 +328,9 @@ class BackendCore(_Requests):
 
     async def _change(self, method: Callable[..., object], *arguments: object) -> object:
         """Make a change after all unawaited calls, so that no earlier write overwrites it, and no watch misses it."""
-        while self._unawaited:
-            await asyncio.wait(self._unawaited)
+        # The futures of an event loop that has ended are never done.
+        while calls := [it for it in [*self._unawaited] if it.get_loop() is asyncio.get_running_loop()]:
+            await asyncio.wait(calls)
         change = _in_thread(method, *arguments)
         try:
             # The thread cannot be stopped. Shield its future from cancellation, so that the future still reports when

@@ -8,8 +8,9 @@ from typing import Self
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import wait_timeout
 from coterie._cluster.client.bases import BaseWatch
+from coterie._cluster.client.keys import RECIPES
 from coterie._cluster.client.loops import WatchCore
-from coterie._cluster.client.values import Event, events_of
+from coterie._cluster.client.values import Event, RawEvent, events_of
 
 
 @public("coterie.aio")
@@ -42,8 +43,10 @@ class Watch(BaseWatch[WatchCore]):
         return self
 
     async def __anext__(self) -> Event:
-        if not await self._receive(None):
-            raise StopAsyncIteration
+        while self._is_closed or not self._ready:
+            if not (batch := await self._receive(None)):
+                raise StopAsyncIteration
+            self._ready.extend(batch)
         return events_of([self._ready.popleft()])[0]
 
     async def next_batch(self, timeout: float | None = None) -> list[Event]:
@@ -56,20 +59,25 @@ class Watch(BaseWatch[WatchCore]):
         CompactedError
             If the history that comes next was discarded.
         """
-        if not await self._receive(wait_timeout(timeout)):
-            return []
+        if self._is_closed or not self._ready:
+            # Bypass the buffer, where another thread could take the same events.
+            return events_of(await self._receive(wait_timeout(timeout)))
         events = events_of([*self._ready])
         self._ready.clear()
         return events
 
-    async def _receive(self, timeout: float | None) -> bool:
-        """Wait until events are buffered, and return whether there are any to deliver."""
-        until = None if timeout is None or self._ready else time.monotonic() + timeout
-        while not (self._ready or self._is_closed) and (batch := await self._core.next(timeout)):
-            self._buffer(batch)
-            if until is not None and not self._ready and (timeout := until - time.monotonic()) <= 0:
-                break
-        return bool(self._ready) and not self._is_closed
+    async def _receive(self, timeout: float | None) -> list[RawEvent]:
+        """Return the next events; none after `timeout`, or if the watch is closed."""
+        until = None if timeout is None else time.monotonic() + timeout
+        while not self._is_closed and (batch := await self._core.next(timeout)):
+            if self._skips_recipes:
+                batch = [event for event in batch if not event[1][0].startswith(RECIPES)]
+            if self._is_closed:
+                # It was closed during the wait, and `next_revision` must not skip these events.
+                self._ready.extend(batch)  # type: ignore[unreachable]
+            elif batch or (until is not None and (timeout := until - time.monotonic()) <= 0):
+                return batch
+        return []
 
     async def __aenter__(self) -> Self:
         if self.next_revision is None:

@@ -10,7 +10,8 @@ from coterie._base.exports import public
 from coterie._cluster.client.arguments import wait_timeout
 from coterie._cluster.client.bases import BaseWatch
 from coterie._cluster.client.cores import WatchCore
-from coterie._cluster.client.values import Event, events_of
+from coterie._cluster.client.keys import RECIPES
+from coterie._cluster.client.values import Event, RawEvent, events_of
 
 
 @public("coterie.client")
@@ -40,8 +41,10 @@ class Watch(BaseWatch[WatchCore]):
         return self
 
     def __next__(self) -> Event:
-        if not self._receive(None):
-            raise StopIteration
+        while self._is_closed or not self._ready:
+            if not (batch := self._receive(None)):
+                raise StopIteration
+            self._ready.extend(batch)
         return events_of([self._ready.popleft()])[0]
 
     def next_batch(self, timeout: float | None = None) -> list[Event]:
@@ -54,20 +57,25 @@ class Watch(BaseWatch[WatchCore]):
         CompactedError
             If the history that comes next was discarded.
         """
-        if not self._receive(wait_timeout(timeout)):
-            return []
+        if self._is_closed or not self._ready:
+            # Bypass the buffer, where another thread could take the same events.
+            return events_of(self._receive(wait_timeout(timeout)))
         events = events_of([*self._ready])
         self._ready.clear()
         return events
 
-    def _receive(self, timeout: float | None) -> bool:
-        """Wait until events are buffered, and return whether there are any to deliver."""
-        until = None if timeout is None or self._ready else time.monotonic() + timeout
-        while not (self._ready or self._is_closed) and (batch := self._core.next(timeout)):
-            self._buffer(batch)
-            if until is not None and not self._ready and (timeout := until - time.monotonic()) <= 0:
-                break
-        return bool(self._ready) and not self._is_closed
+    def _receive(self, timeout: float | None) -> list[RawEvent]:
+        """Return the next events; none after `timeout`, or if the watch is closed."""
+        until = None if timeout is None else time.monotonic() + timeout
+        while not self._is_closed and (batch := self._core.next(timeout)):
+            if self._skips_recipes:
+                batch = [event for event in batch if not event[1][0].startswith(RECIPES)]
+            if self._is_closed:
+                # It was closed during the wait, and `next_revision` must not skip these events.
+                self._ready.extend(batch)  # type: ignore[unreachable]
+            elif batch or (until is not None and (timeout := until - time.monotonic()) <= 0):
+                return batch
+        return []
 
     def __enter__(self) -> Self:
         if self.next_revision is None:
