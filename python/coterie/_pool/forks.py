@@ -7,7 +7,6 @@ libraries may wait for threads that do not exist in the child. Such threads are 
 
 from __future__ import annotations
 
-import functools
 import sys
 import threading
 import time
@@ -46,14 +45,6 @@ def obstacle() -> str | None:
     if not wait_unless_stuck(_await_imports, _importing_threads):
         return "another thread that is in the middle of an import, and waits there"
     return None
-
-
-@functools.cache
-def warn(message: str) -> None:
-    """Log a warning once."""
-    import logging  # the import takes longer than starting a worker
-
-    logging.getLogger("coterie.pool").warning(message)
 
 
 def open_connections(ignored: Container[int]) -> list[str]:

@@ -98,7 +98,7 @@ IS_FORK_UNUSUAL = sys.version_info >= (3, 14)
         ("coterie.Pool(1).terminate()", IS_FORK_UNUSUAL),
         ("coterie.Executor(1).submit(abs, 1).result()", IS_FORK_UNUSUAL),
         ("asyncio.run(use_aio())", IS_FORK_UNUSUAL),
-        ("coterie.Executor(1, max_tasks_per_child=1).submit(abs, 1).result()", True),
+        ("coterie.Executor(1, max_tasks_per_child=1).submit(abs, 1).result()", False),
         ("coterie.bag.from_sequence(range(4), npartitions=2).map(abs).compute(scheduler='processes')", True),
         ("coterie.Pool(1, context=fork).terminate()", False),
         ("multiprocessing.set_start_method('forkserver'); coterie.Pool(1).terminate()", False),
@@ -120,6 +120,6 @@ def test_no_worker_starts_if_the_warning_is_an_error(server: socket.socket) -> N
     before = set(multiprocessing.active_children())
     with socket.create_connection(server.getsockname()), warnings.catch_warnings():
         warnings.simplefilter("error", RuntimeWarning)
-        with coterie.Executor(1, max_tasks_per_child=1) as executor, pytest.raises(RuntimeWarning):
-            executor.submit(abs, 1)
+        with pytest.raises(RuntimeWarning):
+            coterie.bag.range(2, npartitions=2).map(abs).compute(scheduler="processes")
     assert set(multiprocessing.active_children()) <= before

@@ -1,4 +1,4 @@
-"""Workers inherit the program's state, whatever threads it has; where that is impossible, the pool warns."""
+"""Workers inherit the program's state, whatever threads it has; where that is impossible, their globals are compared."""
 
 from __future__ import annotations
 
@@ -67,20 +67,18 @@ with Pool(2) as pool:
 
 
 @pytest.mark.slow
-def test_a_thread_that_no_fork_survives_is_named_once() -> None:
+def test_workers_are_not_forked_beside_a_thread_that_no_fork_survives() -> None:
     program = """
 import string
 from coterie import Pool
 string.LEVEL = "changed"
 for _ in range(2):
-    with Pool(1) as pool:
+    with Pool(1, settings=[]) as pool:
         print(pool.map(lambda _: getattr(string, "LEVEL", None), [0]))
 """
     done = run(NATIVE.format(name=b"tokio-7") + program)
     assert done.stdout == "[None]\n[None]\n", done.stderr
-    [warning] = done.stderr.splitlines()
-    assert "(tokio-7)" in warning
-    assert "initializer=" in warning
+    assert not done.stderr
 
 
 @pytest.mark.slow
@@ -96,7 +94,6 @@ def test_workers_that_wait_for_a_lost_lock_are_replaced() -> None:
     program = read_program(__file__, "fork_with_held_lock.py")
     done = run(program)
     assert done.stdout == "[1, 2, 3]\n", done.stderr
-    assert "held a lock" in done.stderr
 
 
 @pytest.mark.slow
@@ -307,20 +304,11 @@ def test_forks_that_overlap_leave_the_garbage_collector_enabled() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("call", "context", "first", "second"),
-    [
-        ("pool", "context", "to initializer=,", "choose context="),
-        ("executor", "mp_context", "to initializer=,", "choose mp_context="),
-        ("bag", "context", "to engine=coterie.Pool(initializer=...)", "choose engine=coterie.Pool(context="),
-    ],
-)
-def test_the_advice_for_workers_that_cannot_be_forked_fits_the_call(
-    call: str, context: str, first: str, second: str, tmp_path: Path
+@pytest.mark.parametrize("call", ["pool", "executor", "bag", "spawning_executor"])
+def test_workers_that_cannot_be_forked_refuse_a_changed_global_until_it_is_named(
+    call: str, tmp_path: Path
 ) -> None:
+    (tmp_path / "rules.py").write_text("import multiprocessing\nLIMIT = 0\nlock = multiprocessing.Lock()")
     (tmp_path / "main.py").write_text(read_program(__file__, "follow_advice_for_fresh_workers.py"))
-    done = run_python(tmp_path / "main.py", call, context)
-    assert done.stdout.split() == ["0123456789", "changed", "changed"], done.stderr
-    warning = done.stderr.splitlines()[0]
-    assert first in warning
-    assert second in warning
+    done = run_python(tmp_path / "main.py", call)
+    assert (done.stdout.split(), done.stderr) == (["refused", "90", "0"], "")

@@ -243,7 +243,7 @@ import coterie.joblib
 multiprocessing.set_start_method("spawn")
 coterie.joblib.register()
 print("imported")
-with joblib.parallel_config("coterie", n_jobs=2, initializer=shop.begin):
+with joblib.parallel_config("coterie", n_jobs=2, initializer=shop.begin, settings=[]):
     print(*joblib.Parallel()(joblib.delayed(lambda: shop.opener == os.getpid())() for _ in range(2)))
 """)
     # The variable keeps the pool from asking macOS's linker for the loaded libraries.

@@ -72,7 +72,6 @@ def test_workers_use_a_package_that_the_program_has_imported_and_used(package: s
     after_import, after_use = done.stdout.split()
     assert after_import == "seen", done.stderr
     assert after_use == ("seen" if package in FORKED else "lost"), done.stderr
-    assert ("Workers start from a new interpreter" in done.stderr) == (package not in FORKED)
 
 
 @pytest.mark.slow

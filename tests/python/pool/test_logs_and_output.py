@@ -31,7 +31,6 @@ def unforked(monkeypatch: pytest.MonkeyPatch) -> None:
     skip_on_windows("fork")
     monkeypatch.setattr("coterie._pool.starters.choice.IS_FORK_SAFE", True)  # or macOS would spawn them
     monkeypatch.setattr(forks, "obstacle", lambda: "native threads")
-    monkeypatch.setattr(forks, "warn", lambda _: None)
 
 
 @pytest.mark.slow

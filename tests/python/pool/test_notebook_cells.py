@@ -145,13 +145,21 @@ assert [*seen, pool.apply(os.getenv, ("RATE",))] == ["1", "own", "2", "own", "3"
     assert run_cells(tmp_path, definitions, sweep) == ""
 
 
-def test_spawned_workers_see_a_modules_settings_and_lose_no_write(tmp_path: Path) -> None:
+def test_spawned_workers_see_named_settings_refuse_others_and_lose_no_write(tmp_path: Path) -> None:
     cell = """
 settings.rate = 100
 bands = {"red": np.memmap("red", "i8", "w+", shape=1)}
 def fill(): bands["red"][0] = 7
-pool = coterie.Pool(1, context=spawn)
+assert "settings.rate" in str(coterie.Pool(1, context=spawn).submit(settings.scaled, 1).exception())
+settings.rate = 0
+with coterie.Pool(1, context=spawn) as pool:
+    assert pool.apply(settings.scaled, (1,)) == 0
+    settings.rate = 100
+    assert "settings.rate" in str(pool.submit(settings.scaled, 1).exception())
+pool = coterie.Pool(1, context=spawn, settings=["settings.rate"])
 assert pool.apply(lambda: settings.rate) == pool.apply(settings.scaled, (1,)) == 100
+settings.rate = 7
+assert pool.apply(settings.scaled, (1,)) == 7
 assert "read-only" in str(pool.submit(fill).exception())
 """
     assert run_cells(tmp_path, cell) == ""

@@ -327,13 +327,14 @@ def test_a_reserve_that_is_no_fraction_is_refused(reserve):
 
 @pytest.mark.slow
 @pytest.mark.unix("fork")
-@pytest.mark.parametrize("options", [[], ["--fork"]])
-def test_a_module_that_cannot_be_imported_twice_is_inherited(shop, options):
+def test_a_module_that_cannot_be_imported_twice_needs_fork(shop):
     shop.write("os.mkdir('once')\ntasks.task(abs)")
     jobs = [shop.enqueue("abs", -1) for _ in range(3)]
-    shop.burst("--max-jobs", "1", *options)
+    assert shop.start().wait(TIMEOUT) != 0
+    assert "--fork" in shop.read("log")
+    (shop.directory / "once").rmdir()
+    shop.burst("--max-jobs", "1", "--fork")
     assert [job.result(timeout=0) for job in jobs] == [1] * 3
-    assert shop.read("log").count("processes are forked") == (not options)
 
 
 def test_asking_about_jobs_writes_nothing(tasks):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import sys
 from collections.abc import Iterable, Iterator
 from types import FunctionType
@@ -15,7 +14,7 @@ from coterie._serialization import introspection, script
 from coterie._serialization.fingerprints import ATOMS
 from coterie._serialization.namespaces import WorkerNamespace
 from coterie._serialization.settings.assignments import read_assignments, split_module
-from coterie._serialization.settings.descriptions import Scope, read_parts
+from coterie._serialization.settings.descriptions import Scope
 from coterie._serialization.settings.digests import (
     RESULT,
     Digester,
@@ -94,10 +93,13 @@ def _find_library_globals(own: frozenset[str]) -> Iterator[tuple[str, str]]:
         changed = source.assigned | {dotted[:-1] for dotted in source.called if dotted[-1:] == ("update",)}
         for dotted in changed | source.called:
             module, names = split_module(dotted)
-            if not names or module in own or not _is_compared_library(module):
+            if not names or module in own or module == "__main__":
                 continue
-            value = vars(sys.modules[module]).get(names[0])
-            if dotted in changed:
+            value = vars(sys.modules[module]).get(names[0], _MISSING)
+            if not _is_compared_library(module):  # its objects, such as `sys.stdout`, belong to one process
+                if dotted in source.assigned and type(value) in ATOMS:
+                    yield module, names[0]
+            elif dotted in changed:
                 yield module, names[0]
             elif type(value) is FunctionType:
                 namespace = value.__globals__
@@ -106,7 +108,6 @@ def _find_library_globals(own: frozenset[str]) -> Iterator[tuple[str, str]]:
                     yield from ((owner, name) for name in stored if type(namespace.get(name)) in ATOMS)
 
 
-@functools.cache
 def _is_compared_library(module: str) -> bool:
     """Return whether a module is a library's whose options do not reach the workers in any case."""
     return module in sys.modules and module not in ACCESSORS and not is_excluded(module)
@@ -120,6 +121,8 @@ class Comparison:
         self._imported: dict[str, Digests] = {}
         # The modules that have passed since the last `update`.
         self._passed: set[str] = set()
+        # Until the initializer has run: the globals that differ, with the objects that the import gave them.
+        self._differing: dict[str, dict[str, object]] = {}
 
     def __contains__(self, module: str) -> bool:
         return module in self._expected.whole or module in self._expected.partial
@@ -134,18 +137,22 @@ class Comparison:
         expected = self._expected.whole.keys() | self._expected.partial.keys()
         return sorted((expected - self._passed) & sys.modules.copy().keys())
 
-    @contextlib.contextmanager
-    def initializing(self, modules: Iterable[str]) -> Iterator[None]:
-        """Accept the globals that an initializer assigns, and those that it makes equal to the program's."""
-        differing = {module: names for module in modules if (names := self._compare(module))}
-        before = {module: read_parts(sys.modules[module]) for module in differing}
-        yield
-        for module, names in differing.items():
+    def remember(self, modules: Iterable[str]) -> None:
+        """Note the differences of modules that are imported before the initializer has ended."""
+        for module in set(modules) - self._imported.keys():
+            if names := [each.rpartition(".")[2] for each in self._compare(module)]:
+                variables = vars(sys.modules[module])
+                self._differing[module] = {name: variables.get(name, _MISSING) for name in names}
+
+    def accept_initialized(self) -> None:
+        """Accept the globals that the initializer has assigned, and those that it has made equal to the program's."""
+        while self._differing:
+            module, before = self._differing.popitem()
             variables = vars(sys.modules[module])
             digests = self._digest(module)
             wanted = self._read_wanted(module)
-            for name in (each.rpartition(".")[2] for each in names):
-                if variables.get(name, _MISSING) is not before[module].get(name, _MISSING):
+            for name, value in before.items():
+                if variables.get(name, _MISSING) is not value:
                     self._imported[module][name] = None
                 for key in (name, name + RESULT):
                     if key in wanted and digests.get(key) == wanted[key]:

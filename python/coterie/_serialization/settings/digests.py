@@ -13,6 +13,7 @@ import itertools
 import logging
 import marshal
 import operator
+import os
 import pickle
 import re
 import sys
@@ -52,6 +53,7 @@ _NAMES_SHOWN = 20
 # Begins the digest of a function, a class or a module.
 _DEFINITION = b"def "
 _CONTAINERS = (dict, list, tuple, set, frozenset)
+_SHARED_BY_FORK = ("multiprocessing.queues", "multiprocessing.sharedctypes", "multiprocessing.synchronize")
 # The newest format that writes equal data as equal bytes, whichever objects are shared or interned.
 _MARSHAL_VERSION = 2
 
@@ -256,6 +258,8 @@ class _Summarizer:
     def _summarize_foreign(self, value: object) -> object:
         """Summarize an object of which a library manages at least a part."""
         kind = type(value)
+        if kind.__module__ in _SHARED_BY_FORK:
+            return os.getpid()  # the one that an import creates is never the program's
         if kind.__module__.startswith("coterie."):
             return None  # a handle, whose state is elsewhere
         whole = Describer(self._scope._replace(skips_cached=True)).describe_copy(value).digest

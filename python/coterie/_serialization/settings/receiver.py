@@ -92,9 +92,11 @@ class Receiver:
 
     def _check(self) -> None:
         """Raise `ConfigError` if this process lacks a setting, or if a global differs from the program's."""
-        if not self._is_initialized:
-            return
         modules = self._list_uncompared()
+        if not self._is_initialized:
+            if self._comparison is not None:
+                self._comparison.remember(modules)
+            return
         try:
             if self._comparison is not None:
                 self._comparison.check(modules)
@@ -143,9 +145,9 @@ class Receiver:
         with self.importing():
             pass
         before = {name: read_parts(sys.modules[name]) for name in self._compared}
-        comparison = self._comparison
-        with comparison.initializing(self._list_uncompared()) if comparison else contextlib.nullcontext():
-            yield
+        yield
+        if self._comparison is not None:
+            self._comparison.accept_initialized()
         self._watcher.take_changed()
         for module, earlier in before.items():
             variables = read_parts(sys.modules[module]).items()

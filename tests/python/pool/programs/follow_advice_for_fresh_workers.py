@@ -1,20 +1,16 @@
-"""Reads a changed global in workers that cannot be forked, and then follows each remedy of the warning."""
+"""Reads a changed global in workers that cannot be forked, and then follows each remedy of the error."""
 
-import multiprocessing
-import string
 import sys
+
+import rules
 
 import coterie
 from coterie import bag
 from coterie._pool import forks
 
 
-def change():
-    string.digits = "changed"
-
-
 def read(_):
-    return string.digits
+    return rules.LIMIT
 
 
 def on_pool(**options):
@@ -27,16 +23,20 @@ def on_executor(**options):
         return executor.submit(read, 0).result()
 
 
+def on_spawning_executor(**options):
+    return on_executor(max_tasks_per_child=1, **options)
+
+
 def on_bag(**options):
-    element = bag.from_sequence([0]).map(read)
-    if not options:
-        return element.compute(processes=1)[0]
-    with coterie.Pool(1, **options) as pool:
-        return element.compute(engine=pool)[0]
+    return bag.from_sequence([0]).map(read).compute(processes=1, **options)[0]
 
 
 if __name__ == "__main__":
     forks.obstacle = lambda: "native threads"
     call = globals()[f"on_{sys.argv[1]}"]
-    change()
-    print(call(), call(initializer=change), call(**{sys.argv[2]: multiprocessing.get_context("fork")}))
+    rules.LIMIT = 90
+    try:
+        call()
+    except coterie.ConfigError as error:
+        print("refused" if "rules.LIMIT, rules.lock" in str(error) else error)
+    print(call(settings=["rules.LIMIT"]), call(settings=[]))

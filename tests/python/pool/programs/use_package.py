@@ -24,6 +24,6 @@ def use(_):
 string.SETTING = "seen"
 for _ in range(2):
     # With one worker, the libraries may use all CPUs there.
-    with coterie.Pool(1) as pool:
+    with coterie.Pool(1, settings=[]) as pool:
         print(*pool.map(use, [0]))
     use(0)

@@ -113,6 +113,14 @@ def test_an_initializer_may_set_up_what_the_program_has(runner, tmp_path):
     assert run_program(tmp_path, runner, definitions, "begin(); print(run())", shop=shop) == ("True\n", "")
 
 
+def test_an_initializer_may_change_a_module_that_it_imports(runner, tmp_path):
+    definitions = "def begin():\n import shop\n shop.connect()\ndef look():\n import shop\n return shop.ready"
+    assert run_program(tmp_path, runner, definitions, "import shop; print(run())", shop=CONNECT) == (
+        "True\n",
+        "",
+    )
+
+
 def test_a_librarys_global_that_the_program_assigns_is_compared(runner, tmp_path):
     install(tmp_path, "vendor.py", "key = _mode = None\ndef configure(mode):\n global _mode\n _mode = mode")
     main = "vendor.key = 1\nvendor.configure(2)\nprint(attempt(), attempt(settings=['vendor.key']))"
