@@ -48,6 +48,10 @@ _DIRECT_WAIT = 0.001
 _POOL_OPTIONS = tuple(vars(Pool.__init__)["__wrapped__"].__kwdefaults__)
 
 
+class RefusedWorkersError(ConfigError, BrokenProcessPool):
+    """The workers have refused to start, as they do if a global differs from the program's."""
+
+
 class BrokenWorkerError(WorkerDiedError, BrokenProcessPool):
     """A worker died while it ran a call. Unlike in `concurrent.futures`, only that call's future fails."""
 
@@ -265,7 +269,8 @@ class _ExecutorCalls(Calls[Future[Any]]):
         if self.runtime.core.failure() is None:
             return None
         why = self.runtime.termination_error()
-        kind = BrokenThreadPool if self.runtime.backend.shares_objects else BrokenProcessPool
+        of_processes = RefusedWorkersError if isinstance(why, ConfigError) else BrokenProcessPool
+        kind = BrokenThreadPool if self.runtime.backend.shares_objects else of_processes
         error: BaseException = kind(f"the executor is broken: {why}")
         # Do not print the same explanation twice.
         if self.runtime.starter.start_failure is None:
@@ -455,7 +460,8 @@ class Executor(ProcessPoolExecutor):
             self._settings["thread_name_prefix"] = thread_name_prefix
         self._use(_ExecutorCalls(pool, None))
         self._max_workers = self._calls.runtime.backend.size
-        self._mp_context: Any = mp_context or multiprocessing
+        default = multiprocessing if max_tasks_per_child is None else multiprocessing.get_context("spawn")
+        self._mp_context: Any = mp_context or default
 
     def _use(self, calls: _ExecutorCalls) -> None:
         _unfinished.add(calls)

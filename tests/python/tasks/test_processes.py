@@ -172,7 +172,7 @@ def test_a_script_with_a_guard_is_imported_again(shop):
 
         if __name__ == "__main__":
             tasks.task(lambda: check.enqueue().id, name="late")
-            tasks.work(concurrency=1, burst=True)
+            tasks.work(concurrency=1, burst=True, settings=[])
     """)
     job = shop.enqueue("late")
     assert shop.launch(sys.executable, "shop.py").wait(TIMEOUT) == 0, shop.read("log")
