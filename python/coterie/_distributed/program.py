@@ -12,7 +12,6 @@ import sys
 import threading
 import uuid
 
-from coterie._base.warning import warn_caller
 from coterie._distributed import imports, modules
 from coterie._distributed.imports import Program, Report, Settings
 from coterie._serialization.settings.digests import Digester, Digests, create_refusal
@@ -113,11 +112,9 @@ class _NamedSettings:
     def read(self) -> Settings:
         snapshot = self._recorder.take_snapshot()
         if self._last is None or self._last[0].modules != snapshot.modules:
-            for notice in snapshot.notices if self._last is None else ():
-                warn_caller(notice)
             variables = find_named_variables(self._names)
             names = tuple(f"{module}.{name}" for module in snapshot.modules for name in variables[module])
-            pickled = pickle.dumps(snapshot._replace(notices=()))
+            pickled = pickle.dumps(snapshot)
             self._last = snapshot, Settings(names, pickled)
             self.modules = modules.find_referenced([pickled]).union(sys.modules.keys() & self._names)
         return self._last[1]

@@ -333,3 +333,21 @@ def test_mpmaths_precision_arrives_whole(runner, tmp_path):
     look = "def look():\n from mpmath import mp\n return [mp.dps, str(mp.mpf(1) / 3)]"
     main = "import mpmath\nfor mpmath.mp.dps in (30, 20): print(run(settings=[]))"
     assert run_program(tmp_path, runner, look, main) == (f"[30, '0.{'3' * 30}']\n[20, '0.{'3' * 20}']\n", "")
+
+
+@pytest.mark.slow
+def test_a_pool_refuses_a_held_sentinel_that_has_taken_the_name_of_another(tmp_path):
+    marks = "CURRENT, NEW = object(), object()\nSEEN = set()\ndef look(): return NEW in SEEN"
+    main = """
+        import multiprocessing
+        marks.CURRENT = marks.NEW
+        marks.SEEN.add(marks.NEW)
+        for names in (["marks.SEEN"], ["marks.SEEN", "marks.CURRENT"]):
+            try:
+                with coterie.Pool(1, settings=names, context=multiprocessing.get_context("spawn")) as pool:
+                    print(pool.apply(marks.look))
+            except coterie.ConfigError as error: print(error)
+    """
+    output, _ = run_program(tmp_path, "joblib", "import marks", main, marks=marks)
+    assert "both marks.CURRENT and marks.NEW" in output
+    assert output.endswith("\nTrue\n")
