@@ -107,13 +107,17 @@ def parts_of(root: object) -> tuple[list[Any], Counter[int]]:
             inner += dict.values(part)
         elif isinstance(part, (list, tuple, deque)):
             inner += part
-        kinds = {kind for kind in {*map(type, inner)} if issubclass(kind, tuple) or _is_guarded(kind)}
+        kinds = {*filter(_is_part, {*map(type, inner)})}
         for each in inner if kinds else ():
             if type(each) in kinds:
                 references[id(each)] += 1
                 if references[id(each)] == 1:
                     parts.append(each)
     return parts[1:], references
+
+
+def _is_part(kind: type) -> bool:
+    return _is_guarded(kind) or issubclass(kind, tuple)
 
 
 def is_aliased(result: tuple[object, ...], arguments: Iterable[int]) -> bool:
@@ -125,7 +129,9 @@ def is_aliased(result: tuple[object, ...], arguments: Iterable[int]) -> bool:
     excess = [sys.getrefcount(part) - references[id(part)] for part in parts]
     del root
     aliased = [part for part, count in zip(parts[2:], excess[2:], strict=True) if count > excess[0]]
-    return not all(isinstance(part, tuple) for part in parts_of(aliased)[0])
+    if not all(isinstance(part, tuple) for part in aliased):
+        return True
+    return bool(aliased) and not all(isinstance(part, tuple) for part in parts_of(aliased)[0])
 
 
 @functools.cache
