@@ -115,13 +115,13 @@ def test_a_timed_acquire_does_not_wait_long_for_a_silent_member(forwarder):
 @pytest.mark.skipif(sys.platform == "win32", reason="there is no `coterie lock`")
 @pytest.mark.parametrize(("wait", "status"), [("0.01", 75), ("3", 1)])
 def test_an_unanswered_wait_exits_with_1_only_if_it_has_found_an_outage(
-    forwarder, tmp_path, capsys, wait, status
+    forwarder, tmp_path, capfd, wait, status
 ):
     forwarder.is_silent = True
     (tmp_path / "secret").write_bytes(SECRET)
     options = ["--wait", wait, "--url", forwarder.url, "--secret-file", str(tmp_path / "secret")]
     assert main(["lock", "free", *options, "--", "true"]) == status
-    assert "'free' could not be acquired" in capsys.readouterr().err
+    assert "'free' could not be acquired" in capfd.readouterr().err
 
 
 @pytest.mark.slow

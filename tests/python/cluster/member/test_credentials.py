@@ -286,6 +286,8 @@ def test_the_secret_changes_while_a_lock_is_held(tmp_path: Path) -> None:
     with Members(tmp_path, "ab") as members:
         running = {name: members.start(name, secret=files[name]) for name in "ab"}
         client, ann = (members.connect("a", secret=files[name]) for name in ("client", "ann"))
+        client.roles.grant("ann", read="x", write="x")
+        client.roles.enable()
         lock = client.lock("job", ttl=2 * TIMEOUT)
         lock.acquire()
         ann.kv["x"] = "1"
