@@ -125,6 +125,32 @@ there(lambda: plugin.RATE, settings=[])
     assert rates == ["1", "2", "1"]
 
 
+def test_a_named_value_that_workers_cannot_load_is_refused_each_time(
+    tmp_path: Path, dask_address: str
+) -> None:
+    broken = "class Broken(Exception):\n    def __reduce__(self): return int, ('x',)\nVALUE = None"
+    main = "import broken\nbroken.VALUE = broken.Broken()\n"
+    main += "for _ in range(2): there(lambda: broken.VALUE, settings=['broken.VALUE'])"
+    first, second = run(tmp_path, dask_address, main, broken=broken).splitlines()
+    assert "broken" in first
+    assert first == second
+
+
+def test_a_named_value_does_not_stay_in_a_workers_own_module(project: Path, server: DaskServer) -> None:
+    server.add_worker("--no-nanny", before=importing_from(project, "import rules"))
+    main = "import rules\nrules.BLOCKED.add(1)\n"
+    main += f"for settings in ({NAMED}, []): there(lambda: len(rules.BLOCKED), settings=settings)"
+    assert run(project, server.address, main).split() == ["1", "0"]
+
+
+def test_a_persisted_array_needs_its_settings_no_more(tmp_path: Path, dask_address: str) -> None:
+    main = "import scale, coterie.array as da\nscale.RATE = 3\nx = da.ones(8).map_blocks(scale.apply, dtype=float)\n"
+    main += "print(x.persist(engine=sys.argv[1], settings=['scale.RATE']).sum().compute())"
+    assert (
+        run(tmp_path, dask_address, main, scale="RATE = 1\ndef apply(x): return x * RATE").strip() == "24.0"
+    )
+
+
 def test_a_later_worker_with_another_value_is_refused(tmp_path: Path, server: DaskServer) -> None:
     for name, before in (("usual", "pass"), ("other", "import os; os.environ['SHOP_OUTPUT'] = 'elsewhere'")):
         server.add_worker("--no-nanny", f"--resources={name}=1", before=before)

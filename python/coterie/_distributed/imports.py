@@ -199,8 +199,6 @@ class _Worker:
             raise _refuse_import(min(missing))
         if self._receiver is None:
             self._imported |= {name: digest_module(name) for name in names if name not in self._imported}
-        elif problems := self._receiver.take_problems():
-            raise ConfigError(" ".join(problems))
         if program.is_compared or program.expected is None:
             compared = names if program.is_compared else []
             imported = {name: self._imported[name] for name in compared}
@@ -252,6 +250,8 @@ class _Worker:
             self._original = NamedRecorder(tuple(lasting)).take_snapshot()
         self._receiver = Receiver(pickle.loads(program.settings.pickled), _REMEDY)
         self._settings = program.settings
+        with self._receiver.initializing():
+            pass  # only from now on does it raise if it cannot apply a setting
 
 
 def _import(name: str, source: Source) -> bool:

@@ -31,7 +31,8 @@ def find_references(pickles: Iterable[bytes], packages: frozenset[str]) -> tuple
         reader = _Reader(data, modules)
         with contextlib.suppress(Exception):  # the user's bytes may only look like a pickle
             reader.load()
-        for part in reader.memo.copy().values():
+        parts: Iterable[object] = reader.memo.copy().values()
+        for part in parts:
             if isinstance(part, CodeType):
                 codes.append(part)
             elif isinstance(part, bytes | bytearray) and part.startswith(_HEADERS):

@@ -274,6 +274,10 @@ def _start(
             planned = _planned(larger, 2 * workers.piece)
     planned = planned or _planned(usual, math.inf)
     handles = engine.start([task for _, some in planned for task in some])
+    for handle in handles:
+        handle.modules = (
+            frozenset()
+        )  # blocks hold no objects, so their users need none of the modules that made them
     engine.wait(handles, progress)
     remaining = iter(handles)
     return [(step, [next(remaining) for _ in some]) for step, some in planned]
