@@ -6,7 +6,7 @@ import contextlib
 import sys
 from collections.abc import Iterable, Iterator
 from types import FunctionType
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from coterie._base.inspection.bytecode import operand_names
 from coterie._base.inspection.objects import read_namespace
@@ -194,7 +194,8 @@ class Comparison:
         variables = vars(sys.modules[module])
         with contextlib.ExitStack() as undo:
             # The program may have changed the result of a cached function, so this process needs one to compare.
-            for getter in (variables.get(key.removesuffix(RESULT)) for key in wanted if key.endswith(RESULT)):
+            for key in (each for each in wanted if each.endswith(RESULT)):
+                getter: Any = variables.get(key.removesuffix(RESULT))
                 if type(getter) is introspection.Cached and not getter.cache_info().currsize:
                     undo.callback(getter.cache_clear)
                     with contextlib.suppress(Exception):  # it may need what an initializer sets up

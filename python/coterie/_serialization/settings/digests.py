@@ -9,6 +9,7 @@ import contextlib
 import enum
 import gc
 import hashlib
+import io
 import itertools
 import logging
 import marshal
@@ -17,7 +18,7 @@ import os
 import pickle
 import re
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from contextvars import ContextVar
 from types import BuiltinFunctionType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any
@@ -34,7 +35,6 @@ from coterie._serialization.settings.descriptions import (
     is_filled_getter,
     is_resource,
     is_standard,
-    list_cached,
     name_kind,
     read_parts,
 )
@@ -249,7 +249,7 @@ class _Summarizer:
 
     def _find_name(self, value: object) -> str | None:
         """Return the first global that holds an object which only equals itself, such as a sentinel."""
-        if type(value).__eq__ is not object.__eq__:
+        if not _has_identity(value):
             return None
         if self._names is None:
             self._names = {id(each): name for name, each in reversed(self._variables.items())}
@@ -262,11 +262,14 @@ class _Summarizer:
             return os.getpid()  # the one that an import creates is never the program's
         if kind.__module__.startswith("coterie."):
             return None  # a handle, whose state is elsewhere
+        if (target := _read_target(value)) is not None:
+            return target
+        # A part of a client, such as its pool, changes with each use, except for its address. A factory holds options.
+        if self._nesting and _has_identity(value) and not callable(value):
+            return self._summarize(read_namespace(value).get("url"))
         whole = Describer(self._scope._replace(skips_cached=True)).describe_copy(value).digest
         if whole is not None or self._nesting == _NESTING_MAX:
             return whole
-        if self._nesting and is_resource(value):  # it changes with each use, except for its address
-            return self._summarize(read_namespace(value).get("url"))
         self._nesting += 1
         summary = self._summarize(_read_options(value))
         self._nesting -= 1
@@ -293,13 +296,26 @@ class _Summarizer:
         return kind is object or kind.__name__ in ("ABC", "Generic", "Protocol") or self._is_own(kind)
 
 
+def _read_target(value: Any) -> object:
+    """Return what a file or a connection to a database has opened, if it keeps that outside of its attributes."""
+    if issubclass(type(value), (io.TextIOWrapper, io.BufferedIOBase, io.FileIO)):
+        name = getattr(value, "name", None)
+        return (
+            name if type(name) is str and name[:1] != "<" else None
+        )  # not a descriptor or a standard stream
+    if name_kind(value) == "sqlite3.Connection":
+        return [row[2] for row in value.execute("pragma database_list") if row[2]]
+    return value.dsn if name_kind(value) == "psycopg2.extensions.connection" else None
+
+
 def _read_options(value: object) -> dict[str, Any]:
     """Return an object's public attributes. Outside the standard library, a property's private one counts too."""
-    kind = type(value)
-    ignored = {
-        "pid",
-        *list_cached(kind),
-    }  # a pool of connections notes its process, in order to notice a fork
+    kind: Any = type(value)
+    members = {name: type(each) for base in kind.__mro__ for name, each in vars(base).items()}
+    # A descriptor such as `cached_property` stores its result at the first use. A pool of connections notes its process.
+    ignored = {"pid"} | {
+        name for name, each in members.items() if hasattr(each, "__get__") and not hasattr(each, "__set__")
+    }
     return {
         name: each
         for name, each in stored_attributes(value).items()
@@ -310,10 +326,16 @@ def _read_options(value: object) -> dict[str, Any]:
                 not is_standard(kind)
                 and getattr(getattr(kind, name[1:], None), "fset", None) is not None
                 and each is not None
-                and (type(each).__eq__ is not object.__eq__ or isinstance(each, Mapping))
+                and not _has_identity(each)
             )
         )
     }
+
+
+def _has_identity(value: object) -> bool:
+    """Return whether an object equals only itself."""
+    kind: Any = type(value)
+    return kind.__eq__ is object.__eq__
 
 
 def _name_function(function: FunctionType) -> str:

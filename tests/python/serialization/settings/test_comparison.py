@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from support.programs import run_python
+from support.programs import read_program, run_python
 from support.serialization.settings_programs import RUNNERS, install, run_program
 
 pytestmark = pytest.mark.slow
@@ -29,27 +29,12 @@ CHANGES = {
     "closure": ("def make(d): return lambda: d\nit = make({})", "closure.it()['a'] = 1"),
     "cached": ("@functools.cache\ndef it(): return {'a': 1}", "cached.it()['a'] = 2"),
     "connection": ("it = None", "connection.it = sqlite3.connect(':memory:')"),
+    "database": ("it = sqlite3.connect('a')", "database.it = sqlite3.connect('b')"),
+    "file": ("it = open('a', 'a')", "file.it.close(); file.it = open('b', 'a')"),
     "added": ("", "added.it = 1"),
     "client": ("import web\nit = web.Client()", "client.it.headers['a'] = 1"),
 }
-UNCHANGED = """
-import web
-log, lock, db, client = logging.getLogger("shop"), threading.Lock(), sqlite3.connect(":memory:"), web.Client()
-WORDS = {"a", "b", "c", "d", ("e", 1)}
-INDEX = {word: [] for word in WORDS}
-LARGE = {str(number) for number in range(1000)}
-ROOT, PATTERN, RANDOM = pathlib.Path("a"), re.compile("a"), random.Random(1)
-class Mode(enum.Enum): FAST = 1
-@dataclasses.dataclass
-class Options: mode: Mode = Mode.FAST
-@functools.cache
-def options(): return Options()
-@functools.cache
-def square(number): return number * number
-def look():
-    client.send(); db.execute("select 1"); log.debug(str(ROOT))
-    return square(options().mode.value)
-"""
+UNCHANGED = read_program(__file__, "used_globals.py")
 WEB = """
 class Client:
     def __init__(self): self.headers, self._sent = {}, 0
@@ -75,6 +60,21 @@ def test_a_program_that_only_uses_its_globals_needs_no_argument(runner, tmp_path
         tmp_path, runner, "from shop import look", "print(look(), run(), run())", shop=UNCHANGED
     )
     assert outputs == ("1 1 1\n", "")
+
+
+@pytest.mark.requires(package="sqlalchemy")
+def test_a_database_may_be_used_but_not_exchanged(tmp_path):
+    shop = """
+import sqlalchemy as sa, sqlalchemy.orm as orm
+engine = sa.create_engine("sqlite://")
+session = orm.scoped_session(orm.sessionmaker(engine))
+def look(): return session.scalar(sa.text("select 1"))
+"""
+    main = "print(look(), run())\nshop.session.remove()\nshop.session.configure(bind=shop.sa.create_engine('sqlite:///b'))\nprint(attempt())"
+    outputs = run_program(
+        tmp_path, "joblib", f"import shop\nfrom shop import look\n{ATTEMPT}", main, shop=shop
+    )
+    assert outputs == ("1 1\nshop.session\n", "")
 
 
 def test_a_module_that_workers_do_not_import_may_differ(tmp_path):
