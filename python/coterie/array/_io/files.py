@@ -117,7 +117,7 @@ def to_zarr(
         an error.
     **kwargs
         Other arguments of `zarr.create_array`, such as `dtype`, `chunks`, `shards` and `compressors`; and `engine`,
-        `scheduler`, `threads`, `num_workers`, `progress` and `memory_limit`, as for :func:`compute`.
+        `scheduler`, `threads`, `num_workers`, `progress`, `memory_limit` and `settings`, as for :func:`compute`.
 
     Examples
     --------
@@ -131,7 +131,15 @@ def to_zarr(
 
     arr = creation.asarray(arr)
     shape = known_shape(arr)
-    names = kwargs.keys() & {"engine", "scheduler", "progress", "memory_limit", "threads", "num_workers"}
+    names = kwargs.keys() & {
+        "engine",
+        "scheduler",
+        "progress",
+        "memory_limit",
+        "threads",
+        "num_workers",
+        "settings",
+    }
     settings = {name: kwargs.pop(name) for name in names}
     settings |= {"compute": compute, "return_stored": return_stored}
     if isinstance(url, zarr.Array):
