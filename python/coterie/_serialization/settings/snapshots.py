@@ -115,7 +115,7 @@ class Recorder:
     ) -> tuple[Identities, list[Description]]:
         """Describe the named globals. Also return the descriptions of all objects that they hold."""
         describer = LinkingDescriber(scope, self._main or WorkerNamespace(), self._cache, self._constants)
-        settings = []
+        settings: list[Description] = []
         modules = {}
         for module, values in variables.items():
             parts = {name: describer.describe(value) for name, value in values.items()}
