@@ -42,6 +42,7 @@ class Layer(Mapping[Hashable, object]):
 
     @functools.cached_property
     def _tasks(self) -> dict[Hashable, object]:
+        borrowed_dask.check_release()  # only now: xarray asks for the graph even if Dask never runs it
         return self.local()
 
     def graph(self, name: str) -> Any:
@@ -58,6 +59,7 @@ class Layer(Mapping[Hashable, object]):
         return len(self._tasks)
 
     def __reduce__(self) -> tuple[object, ...]:
+        borrowed_dask.check_release()
         return dict, (self.sent(),)
 
     def sent(self) -> dict[Hashable, object]:

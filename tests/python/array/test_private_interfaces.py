@@ -46,7 +46,7 @@ from coterie.array._sources import stored
     ("name", "library", "use"),
     [
         ("Dask", dask, borrowed_dask.task_spec),
-        ("Dask", dask, lambda: da.ones(2).to_dask_array()),
+        ("Dask", dask, lambda: da.ones(2).to_dask_array().compute()),
         ("flox", flox, lambda: borrowed_flox.wrap_reduction.__wrapped__(print)),
     ],
     ids=["from Dask", "to Dask", "flox"],
@@ -58,6 +58,13 @@ def test_a_release_that_was_not_tested_gets_a_warning(name, library, use, versio
     borrowed_dask.check_release.cache_clear()
     with pytest.warns(UserWarning, match=f"not tested with {name} {re.escape(version)}, only with"):
         use()
+
+
+@pytest.mark.filterwarnings("error")
+def test_work_that_dask_does_not_run_ignores_its_release(monkeypatch) -> None:
+    monkeypatch.setattr(dask, "__version__", "2099.1.0")
+    borrowed_dask.check_release.cache_clear()
+    assert xr.DataArray(da.arange(4, chunks=2)).sum().compute() == 6
 
 
 def test_an_xarray_that_was_not_tested_gets_a_warning(monkeypatch) -> None:

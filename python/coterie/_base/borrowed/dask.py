@@ -44,7 +44,6 @@ def as_tasks(graph: Mapping[Hashable, object]) -> dict[Hashable, Any]:
 
 def graph_of(name: str, mapping: Mapping[Hashable, object]) -> Any:
     """Return a graph of one layer. The layer keeps the mapping without reading it, and is pickled with it."""
-    check_release()
     import dask.highlevelgraph as graphs
 
     return graphs.HighLevelGraph({name: layer_of(mapping)}, {name: set()})
