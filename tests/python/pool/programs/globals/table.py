@@ -29,7 +29,7 @@ def open_workers(interface):
         import joblib
 
         coterie.joblib.register()
-        with joblib.parallel_config(backend="coterie", n_jobs=2):
+        with joblib.parallel_config(backend="coterie", n_jobs=2, settings=["library.SETTING"]):
             yield lambda functions: joblib.Parallel()(joblib.delayed(each)() for each in functions)
     elif interface == "bag":
         yield lambda functions: coterie.bag.from_sequence(functions).map(operator.call).compute(processes=2)
