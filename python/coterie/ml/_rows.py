@@ -213,7 +213,8 @@ class Rows:
             lazy = function(self.arrays[0])
             with running.request([lazy], engine=self._engine, memory_limit=self._limit) as context:
                 (values,) = running.run(context.for_step(), [lazy])
-        return from_array(values) if self.order is None else from_array(values)[np.argsort(self.order)]
+        result = from_array(values, copy=False)
+        return result if self.order is None else result[np.argsort(self.order)]
 
     def total(
         self, function: Callable[..., _T], *state: object, merge: _Merge[_T] = add, least: int = 1
@@ -282,7 +283,7 @@ def _of_first(function: Callable[[NDArray], NDArray], first: NDArray, *_: object
 
 
 def _chunked(array: Array | NDArray) -> Array:
-    return array if isinstance(array, Array) else from_array(array, -1)
+    return array if isinstance(array, Array) else from_array(array, -1, copy=False)
 
 
 def _has_calls(array: Array) -> bool:

@@ -290,9 +290,9 @@ def test_arguments_that_do_not_exist_or_ask_for_something_else_are_refused(call:
         eval(f"da.{call}", {"da": da})
 
 
-def test_array_copies_memory_and_asarray_borrows_it() -> None:
+def test_array_copies_memory_and_asarray_borrows_it_on_request() -> None:
     a = np.zeros(3)
-    copied, borrowed = da.array(a), da.asarray(a)
+    copied, borrowed = da.array(a), da.asarray(a, copy=False)
     a += 1
     assert copied.sum().compute() == 0
     assert borrowed.sum().compute() == 3

@@ -3,14 +3,21 @@
 from __future__ import annotations
 
 import numpy as np
+from numpy.lib.array_utils import byte_bounds
+from numpy.lib.stride_tricks import as_strided
 
-from coterie._coterie import ArrayNode
-from coterie.array._core import chunking
+from coterie._coterie import ArrayNode, array_compute
+from coterie.array._core import chunking, ownership
 from coterie.array._core.base import Array, from_node, new_array
+from coterie.array._core.context import current_context
 from coterie.array._core.masks import Masked
 from coterie.array._core.resolver import Resolver, Unresolved
+from coterie.array._core.threads import this_thread
 from coterie.array._core.types import Chunks, ChunksLike, NDArray
 from coterie.array._core.unresolved import promise
+
+# Below this size, starting threads takes longer than they save.
+_PARALLEL_COPY_BYTES = 8 << 20
 
 
 class Objects(Unresolved):
@@ -36,17 +43,46 @@ def needs_copy(thing: object) -> bool:
     return isinstance(thing, np.ndarray) and getattr(thing, "filename", None) is None
 
 
-def from_numpy(x: NDArray, chunks: ChunksLike = "auto", copy: bool = False) -> Array:
-    """Create an array that borrows the memory of a NumPy array, or has a copy of it."""
+def from_numpy(x: NDArray, chunks: ChunksLike = "auto", copy: bool | None = False) -> Array:
+    """Create an array that borrows the memory of a NumPy array, or has a copy of it. For `copy`, see `snapshot`."""
     if isinstance(x, np.ma.MaskedArray):
         data = from_numpy(np.asarray(x), chunks, copy)
         mask = from_numpy(np.ma.getmaskarray(x), data.chunks, copy)
         return promise(Masked(data, mask, x.fill_value), data.chunks, data.dtype)
     chunks = chunking.of_source(x, chunks, x.shape, x.dtype)
     if x.dtype.hasobject:
-        return promise(Objects(x.copy() if copy else x, chunks), chunks, x.dtype)
+        return promise(Objects(snapshot(x, copy), chunks), chunks, x.dtype)
     # The engine's loops need aligned elements.
-    held = np.asarray(x)
-    if copy or not x.flags.aligned:
-        held = np.broadcast_to(np.array(distinct(held)), x.shape)
+    held = snapshot(np.asarray(x), copy if x.flags.aligned else True)
     return from_node(ArrayNode.memory(held), chunks, x.dtype)
+
+
+def snapshot(x: NDArray, copy: bool | None = None) -> NDArray:
+    """Return the elements of `x` in memory that its owner cannot change, unless `copy` is False.
+
+    With None, memory maps and arrays whose owner is read-only are returned as they are.
+    """
+    if copy is False or (copy is None and ownership.may_borrow(x)):
+        ownership.note_borrowed(x)
+        return x
+    if type(x) is not np.ndarray:
+        return x.copy()
+    elements = distinct(x)
+    low, high = byte_bounds(elements)
+    if high - low >= elements.nbytes or x.dtype.hasobject or not x.flags.aligned:
+        copied = _copied(elements)
+        return copied if copied.shape == x.shape else np.broadcast_to(copied, x.shape)
+    # The elements overlap, as in sliding windows. Copy the bytes that they cover, and view those in the same way.
+    lowest = x[tuple(slice(-1, None) if stride < 0 else slice(1) for stride in x.strides)]
+    covered = as_strided(lowest.ravel().view(np.uint8), (high - low,), (1,))
+    return np.ndarray(x.shape, x.dtype, _copied(covered), x.ctypes.data - low, x.strides)
+
+
+def _copied(x: NDArray) -> NDArray:
+    """Copy an array, on all threads if it is large. Its axes keep their order in memory."""
+    is_small = x.nbytes < _PARALLEL_COPY_BYTES
+    if is_small or x.dtype.hasobject or not x.flags.aligned or this_thread.is_computing:
+        return x.copy("K")
+    order = np.argsort([-abs(stride) for stride in x.strides], kind="stable")
+    (block,) = array_compute([ArrayNode.memory(x.transpose(order))], current_context().threads)
+    return np.asarray(block).view(x.dtype).transpose(np.argsort(order))

@@ -109,7 +109,7 @@ def _in_blocks(reduce: Callable[..., Any], x: Array, codes: NDArray, axis: int |
         spans[axis] = (len(added) + kept, ranges)
         longest = _take(x, axis, range(np.diff(ranges).max()))
     kept_spans = range(len(added), len(added) + kept)
-    inputs: calls.Inputs = [(x, [*kept_spans, *spans]), (creation.from_array(codes), spans)]
+    inputs: calls.Inputs = [(x, [*kept_spans, *spans]), (creation.from_array(codes, copy=False), spans)]
     kept_cuts = calls.block_cuts(longest, range(kept, x.ndim))[:kept]
     cuts = [*([0, one] for one in added), *kept_cuts, [*firsts, count]]
     chunks = [*zip(added), *x.chunks[:kept], chunking.uniform(count, math.ceil(count / len(firsts)))]

@@ -13,6 +13,7 @@ import numpy as np
 from coterie.array import linalg
 from coterie.array._core import calls
 from coterie.array._core.base import Array, assign, is_unresolved, map_arrays, try_counting
+from coterie.array._core.memory import from_numpy
 from coterie.array._core.threads import this_thread
 from coterie.array._core.types import ArrayLike, Axes, Casting, DTypeLike, Function, NDArray
 from coterie.array._core.validation import check_plain, is_from
@@ -64,6 +65,10 @@ def _call(
     subok: bool = True,  # noqa: ARG001 - there are no subclasses
     **settings: Any,
 ) -> object:
+    targets = out if isinstance(out, tuple) else (out,) * ufunc.nout
+    if ufunc.nout == 1 and isinstance(targets[0], np.ndarray):
+        # The result is computed at once, so nothing can change the operands.
+        inputs = tuple(from_numpy(one) if type(one) is np.ndarray else one for one in inputs)
     if dtype is not None or casting != "same_kind":
         inputs = _converted(ufunc, inputs, dtype, casting)
     if method == "outer":
@@ -80,7 +85,6 @@ def _call(
     else:
         outputs = elementwise.apply(ufunc, *inputs)
     results: tuple[Array, ...] = outputs if ufunc.nout > 1 else (outputs,)
-    targets = out if isinstance(out, tuple) else (out,) * len(results)
     written = tuple(_put(one, target, where, casting) for one, target in zip(results, targets, strict=True))
     return written if ufunc.nout > 1 else written[0]
 
@@ -106,6 +110,7 @@ def _put(result: Array, target: Any, where: ArrayLike = True, casting: Casting =
     """
     if where is not True:
         old = np.zeros((), result.dtype) if target is None else target
+        old = from_numpy(old) if isinstance(old, np.ndarray) else old
         if target is not None and not np.can_cast(result.dtype, target.dtype, casting):
             raise TypeError(
                 f"cannot cast from {result.dtype} to {target.dtype} according to the rule {casting!r}"
@@ -396,6 +401,6 @@ def _change(function: Function, args: Sequence[Any], kwargs: Mapping[str, object
     changed = np.array(target)
     _computed(functools.partial(function, changed), tuple(others), kwargs)
     if isinstance(target, Array):
-        assign(target, creation.from_array(changed, target.chunks))
+        assign(target, creation.from_array(changed, target.chunks, copy=False))
     else:
         target[...] = changed

@@ -129,7 +129,8 @@ def to_zarr(
     """
     import zarr  # only these functions need it
 
-    arr = creation.asarray(arr)
+    is_borrowed = compute and isinstance(arr, np.ndarray)
+    arr = creation.asarray(arr, copy=False if is_borrowed else None)
     shape = known_shape(arr)
     names = kwargs.keys() & {
         "engine",

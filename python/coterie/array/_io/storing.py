@@ -17,7 +17,7 @@ import numpy as np
 
 from coterie._base.borrowed import xarray as borrowed_xarray
 from coterie._base.system import files, paths
-from coterie.array._core import chunking
+from coterie.array._core import chunking, ownership
 from coterie.array._core.base import Array, try_counting
 from coterie.array._core.calls import node
 from coterie.array._core.default_engines import DefaultEngine
@@ -88,7 +88,7 @@ def store(
 
     Notes
     -----
-    An overlap is detected for NumPy arrays that share memory, and for the same Zarr array, HDF5 dataset or netCDF
+    An overlap is detected for NumPy arrays that share memory or a mapped file, and for the same Zarr array, HDF5 dataset or netCDF
     variable under any path, link or URL, even if xarray or ``dask.array.from_zarr`` opened it.
 
     On a cluster, workers write to Zarr directories and object stores. The client fetches and writes everything else:
@@ -155,9 +155,10 @@ def store(
         running.compute(*written, **settings)
         if not return_stored:
             return None
+        stored = (creation.from_array(target, lock=lock, copy=False) for target in targets)
         written = tuple(
-            creation.from_array(target, lock=lock)[... if region is None else region].rechunk(source.chunks)
-            for source, target, region in zip(sources, targets, each_region, strict=True)
+            array[... if region is None else region].rechunk(source.chunks)
+            for source, array, region in zip(sources, stored, each_region, strict=True)
         )
     return written[0] if len(written) == 1 else written
 
@@ -206,7 +207,7 @@ def _storage(thing: object) -> Hashable:
 def _overlaps(read: object, target: object) -> bool:
     if isinstance(read, np.ndarray) and isinstance(target, np.ndarray):
         # This compares only the address ranges. A false positive costs a temporary copy, but is otherwise harmless.
-        return bool(np.may_share_memory(read, target))
+        return bool(np.may_share_memory(read, target)) or ownership.may_map_same_file(read, target)
     return bool(_storage(read) == _storage(target))
 
 
@@ -482,7 +483,8 @@ def from_npy_stack(dirname: str | os.PathLike[str], mmap_mode: Any = "r") -> Arr
     parts = []
     for number, length in enumerate(chunks[axis]):
         own = tuple((length,) if one == axis else lengths for one, lengths in enumerate(chunks))
-        parts.append(creation.from_array(np.load(directory / f"{number}.npy", mmap_mode=mmap_mode), own))
+        elements = np.load(directory / f"{number}.npy", mmap_mode=mmap_mode)
+        parts.append(creation.from_array(elements, own, copy=False))
     return shapes.concatenate(parts, axis) if parts else creation.from_array(np.empty((0,), dtype))
 
 

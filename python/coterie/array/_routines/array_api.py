@@ -50,14 +50,14 @@ def astype(x: ArrayLike, dtype: DTypeLike, /, *, copy: bool = True, device: str 
 
 
 def from_dlpack(x: Any, /, *, device: str | None = None, copy: bool | None = None) -> Array:
-    """Return an array over the memory of an object of another library, as :func:`numpy.from_dlpack` does.
+    """Return an array with the elements of an object of another library. Memory is copied unless `copy` is False.
 
     >>> import numpy as np
     >>> da.from_dlpack(np.arange(3)).sum().compute()
     np.int64(3)
     """
     creation.check("from_dlpack", creation.Layout, {"device": device})
-    return creation.from_array(np.from_dlpack(x, copy=copy))
+    return creation.from_array(np.from_dlpack(x, copy=copy), copy=None if copy is None else False)
 
 
 def matrix_transpose(x: ArrayLike, /) -> Array:

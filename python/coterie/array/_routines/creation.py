@@ -9,12 +9,14 @@ from typing import Any, Literal, TypedDict, Unpack, overload
 
 import numpy as np
 
+from coterie._base.borrowed import xarray as borrowed_xarray
 from coterie._coterie import ArrayNode
 from coterie.array._core import calls, chunking
-from coterie.array._core.base import Array, arrays_in, from_node, known_shape, with_chunks
-from coterie.array._core.memory import from_numpy
+from coterie.array._core.base import Array, from_node, known_shape, map_arrays, with_chunks
+from coterie.array._core.masks import has_mask
+from coterie.array._core.memory import from_numpy, snapshot
 from coterie.array._core.types import ArrayLike, ChunksLike, DType, DTypeLike, NDArray, ShapeLike
-from coterie.array._core.validation import check_plain, decode_table
+from coterie.array._core.validation import check_plain, decode_table, is_from
 from coterie.array._routines import elementwise, shapes
 from coterie.array._routines.arguments import as_shape
 from coterie.array._runtime import foreign
@@ -87,7 +89,9 @@ def full(
     """
     check("full", Named, layout)
     lengths = _shape(shape)
-    check_plain(fill_value, may_drop_unit=True)
+    check_plain(fill_value)
+    if np.ma.is_masked(fill_value):
+        raise TypeError("fill_value cannot be masked; use da.ma.masked_array(da.zeros(shape), mask=True)")
     value = np.array(fill_value, dtype)
     if value.ndim:
         raise ValueError(f"fill_value must be scalar, not an array of shape {value.shape}")
@@ -252,7 +256,7 @@ def arange(
         raise ZeroDivisionError("the step of arange() is 0")
     if kind.kind == "b" or (stop - start if kind.kind == "f" else 1) / step == 0:
         # Let NumPy build the array: it has at most two booleans, or one number if the step is infinite.
-        return from_array(np.arange(start, stop, step, dtype=kind), chunks)
+        return from_numpy(np.arange(start, stop, step, dtype=kind), chunks)
     length = max(math.ceil((stop - start) / step), 0)
     if kind.kind in "iu":
         # This raises NumPy's error for integers that do not fit the dtype.
@@ -487,7 +491,7 @@ def from_array(
     getitem: Callable[..., object] | None = None,
     meta: object = None,
     inline_array: bool = False,  # noqa: ARG001 - dask's parameter
-    copy: bool = False,
+    copy: bool | None = None,
 ) -> Array:
     """Create an array from a NumPy array, or from another object with a shape, a dtype and elements.
 
@@ -497,7 +501,7 @@ def from_array(
     Parameters
     ----------
     x : array_like
-        The source of the elements. Memory is borrowed, so later changes to it are seen. From any other
+        The source of the elements. Memory is copied, so later changes to it have no effect. From any other
         source, only the parts that are needed are read.
     chunks : int, str, tuple or dict, default "auto"
         How the array is divided. Files are read in their own stored chunks; other sources are read in the chunks given
@@ -512,8 +516,9 @@ def from_array(
         A function that reads a part of `x`, called as ``getitem(x, slices)``.
     meta : numpy.ndarray, optional
         An array, which may be empty, with the dtype that reading `x` gives, if that is not ``x.dtype``.
-    copy : bool, default False
-        Whether to copy memory, so that later changes to it are not seen.
+    copy : bool, optional
+        Whether to copy memory. By default, it is copied unless it is a mapped file or its owner is read-only. With
+        False, later changes to `x` affect the result.
 
     Notes
     -----
@@ -537,21 +542,37 @@ def from_array(
     if foreign.is_lazy(x) or foreign.is_delayed(x):
         x = foreign.admit(x)
         return x if isinstance(chunks, str) and chunks == "auto" else x.rechunk(chunks)
+    if isinstance(x, (list, tuple)) and _has_lazy_or_masked(x := foreign.admit_all(x)):
+        return shapes.stack(x).rechunk(chunks)
     if getitem is None:
         x = decode_table(x)
-        check_plain(x, may_drop_unit=True)
+        check_plain(x)
+        if is_from(x, *borrowed_xarray.LABELED_ARRAYS):
+            data = borrowed_xarray.data_of(getattr(x, "variable", x))
+            x = data if isinstance(data, np.ndarray) else x
     if isinstance(x, np.ma.MaskedArray):
         return from_numpy(x, chunks, copy)
     if not isinstance(meta, np.ndarray | np.generic | None):
         raise TypeError(
             f"meta= must be a NumPy array, not {type(meta).__name__}: chunks can only be NumPy arrays"
         )
+    if isinstance(x, (list, tuple, range)):
+        copy = False  # NumPy copies these
     x = x if is_source(x) else _elements(x)
     # With `lock` or `getitem`, even a NumPy array has to be read like a file.
     if isinstance(x, np.ndarray) and not lock and getitem is None:
         return from_numpy(x, chunks, copy)
     dtype = None if meta is None or isinstance(x, np.ndarray) else np.dtype(meta.dtype)
+    if isinstance(x, np.ndarray):
+        x = snapshot(x, copy)
     return from_source(x, chunks, dtype, lock, getitem, asarray)
+
+
+def _has_lazy_or_masked(items: Sequence[object]) -> bool:
+    """Whether nested lists hold lazy or masked arrays, which NumPy would compute or unmask."""
+    matches: list[object] = []
+    map_arrays(matches.append, items, lambda one: isinstance(one, Array) or has_mask(one))
+    return bool(matches)
 
 
 def _elements(x: Any) -> NDArray:
@@ -575,6 +596,8 @@ def asarray(
 ) -> Array:
     """Convert any object that NumPy accepts to an array; chunked arrays are returned unchanged.
 
+    Memory is copied as in :func:`from_array`.
+
     >>> da.asarray([1, 2, 3])
     coterie.array<shape=(3,), dtype=int64, chunksize=(3,)>
     """
@@ -582,15 +605,16 @@ def asarray(
     # A source is left to `from_array`, which reads it in the chunks that the caller asks for.
     if foreign.is_lazy(a) or not is_source(a):
         a = foreign.admit_all(a)
-    if isinstance(a, (list, tuple)) and arrays_in(a):
-        a = shapes.stack(a)  # np.asarray() would compute the lazy arrays in the list
+    if isinstance(a, (list, tuple)) and _has_lazy_or_masked(a):
+        a = shapes.stack(a)
     if isinstance(a, Array):
         result = a if chunks is None else a.rechunk(chunks)
         result = result.copy() if copy else result
     else:
         has_elements = hasattr(a, "shape") and hasattr(a, "dtype") and not isinstance(a, np.generic)
         source = a if has_elements else np.asarray(a, dtype, copy=copy)
-        result = from_array(source, "auto" if chunks is None else chunks, copy=bool(copy))
+        is_new = not has_elements and (copy or isinstance(a, (list, tuple, range)))
+        result = from_array(source, "auto" if chunks is None else chunks, copy=False if is_new else copy)
     if copy is False and dtype is not None and result.dtype != dtype:
         raise ValueError(
             f"copy=False is not possible: the elements have to be converted to {np.dtype(dtype)}"
@@ -606,7 +630,6 @@ def asanyarray(
     >>> da.asanyarray([1, 2, 3]).sum().compute()
     np.int64(6)
     """
-    check_plain(a)
     return asarray(a, dtype, chunks, **layout)
 
 

@@ -18,7 +18,7 @@ from coterie.array._core import calls, chunking, result_chunks
 from coterie.array._core.base import Array, from_node, is_unresolved
 from coterie.array._core.calls import node
 from coterie.array._core.masks import has_mask, is_masked
-from coterie.array._core.memory import from_numpy, needs_copy
+from coterie.array._core.memory import from_numpy
 from coterie.array._core.types import ArrayLike, Casting, Chunks, DType, DTypeLike, NDArray
 from coterie.array._core.unresolved import AwaitsElements, Part, promise
 from coterie.array._runtime import foreign
@@ -57,14 +57,13 @@ def is_operand(thing: object) -> bool:
 
 
 def asarray(thing: object, dtype: DTypeLike | None = None) -> Array:
-    """Convert any object that NumPy accepts to a chunked array. As in Dask, memory is copied, except a mapped file."""
+    """Convert any object that NumPy accepts to a chunked array. Memory is copied as in `from_array`."""
     if isinstance(thing := foreign.admit(thing), Array):
         return thing if dtype is None else astype(thing, dtype)
     # Pass lists to the public `asarray`, which stacks the lazy arrays in them instead of computing them.
     if dtype is not None or isinstance(thing, (list, tuple)):
-        return IMPLEMENTATIONS[np.asarray](thing, dtype, copy=needs_copy(thing) or None)
-    elements = thing if isinstance(thing, np.ndarray) else np.asarray(thing)
-    return from_numpy(elements, copy=needs_copy(elements))
+        return IMPLEMENTATIONS[np.asarray](thing, dtype)
+    return from_numpy(thing if isinstance(thing, np.ndarray) else np.asarray(thing), copy=None)
 
 
 def shape_of(arrays: Sequence[Array]) -> tuple[int, ...]:

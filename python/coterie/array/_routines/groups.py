@@ -213,7 +213,7 @@ class _Groups:
         label = f"{self._func} of groups"
         leading = list(range(x.ndim - 1))
         chunks = (*x.chunks[:-1], (self._count,))
-        codes = creation.from_array(self._codes)
+        codes = creation.from_array(self._codes, copy=False)
         cuts = calls.block_cuts(x)
         runs = group_runs(x, -1, self._codes)
         # Prefer blocks that hold whole groups, unless they would be too long. Otherwise each block has to

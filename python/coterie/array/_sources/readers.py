@@ -140,7 +140,7 @@ class Reader:
                     f"reading {self._name} gives {type(block).__name__}, and chunks can only be NumPy arrays; "
                     "leave out asarray=False to convert them"
                 )
-            check_plain(block, f"a part of {self._name}", may_drop_unit=True)
+            check_plain(block, f"a part of {self._name}")
             # Hold the locks during the conversion, because a lazy object does not read its file until now.
             return block if isinstance(block, np.ndarray) else np.asarray(block)
 
