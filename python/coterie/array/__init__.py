@@ -128,7 +128,6 @@ from coterie.array._routines.shapes import *
 from coterie.array._routines.ufuncs import *
 from coterie.array._runtime import running as _running
 from coterie.array._runtime.dispatch import register_by_name as _register_by_name
-from coterie.array._runtime.recording import record_functions as _record_functions
 from coterie.array._runtime.running import *
 from coterie.array.core import unify_chunks
 from coterie.array.utils import assert_eq
@@ -166,7 +165,6 @@ __array_api_version__ = "2024.12"
 # Do not register the functions in `_array_api` with NumPy. Calls such as `np.sort(x)` compute eagerly in Dask
 # and in earlier releases of this package, and programs rely on that.
 _register_by_name({name: globals()[name] for name in __all__ if name not in _array_api.__all__})
-_record_functions(globals())
 standard._inherited.update(  # noqa: SLF001 - a public module, which must not show this name
     {name: globals()[name] for name in (*__all__, "fft", "__array_api_version__", "__array_namespace_info__")}
 )

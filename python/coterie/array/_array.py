@@ -39,7 +39,7 @@ from coterie.array._routines import (
     shapes,
 )
 from coterie.array._routines.arguments import axes_of
-from coterie.array._runtime import foreign, recording, running
+from coterie.array._runtime import foreign, running
 
 _T = TypeVar("_T")
 _Operator = Callable[["Array", Any], "Array"]
@@ -89,7 +89,7 @@ class _InstallsHooks:
     """A method that installs the xarray hooks when it is looked up on an instance. NumPy looks on the class."""
 
     def __init__(self, method: Function) -> None:
-        self._method = recording.record_method(method)
+        self._method = method
 
     def __get__(self, array: Array | None, owner: type | None = None) -> Callable[..., Any]:
         if array is None:
@@ -751,7 +751,6 @@ class Array(BaseArray):
 
 base.register_array_class(Array)
 adapters.register(DaskAdapter())
-recording.record_methods(Array, properties=("T", "mT", "real", "imag"))
 
 
 def _unpickled(expression: bytes) -> Array:

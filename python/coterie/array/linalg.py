@@ -37,7 +37,6 @@ from coterie.array._routines.creation import arange, eye, zeros
 from coterie.array._routines.padding import tril, triu
 from coterie.array._routines.products import alone, dot, matmul, outer, tensordot
 from coterie.array._routines.shapes import concatenate, diagonal as _diagonal, moveaxis, stack
-from coterie.array._runtime import recording
 from coterie.array._runtime.dispatch import dispatch, ignores_dask_masks
 
 __all__ = [
@@ -714,6 +713,3 @@ def vector_norm(
     shape = [*(x.shape[one] for one in others), math.prod(known_shape(x)[one] for one in axes)]
     norms = norm(x.transpose([*others, *axes]).reshape(shape), ord, -1)
     return norms.reshape([1 if one in axes else n for one, n in enumerate(x.shape)]) if keepdims else norms
-
-
-recording.record_functions(globals())

@@ -31,7 +31,6 @@ from coterie.array._core.memory import needs_copy
 from coterie.array._core.types import ArrayLike, Axes, ChunksLike, DType, DTypeLike, NDArray
 from coterie.array._routines import creation, elementwise, indexing, mask_rules, masking, reductions, shapes
 from coterie.array._routines.reductions import average
-from coterie.array._runtime import recording
 from coterie.array._runtime.foreign import may_have_mask
 
 __all__ = [
@@ -319,6 +318,3 @@ def where(condition: ArrayLike, x: object = None, y: object = None) -> Any:
     # Unlike in `np.where`, a Python number counts as an array of 64-bit elements.
     x, y = (one if one is np.ma.masked else elementwise.asarray(one) for one in (x, y))
     return mask_rules.where(condition, x, y)
-
-
-recording.record_functions(globals())

@@ -24,7 +24,7 @@ from coterie.array._core.base import is_unresolved
 from coterie.array._core.calls import function_of
 from coterie.array._core.default_engines import DefaultEngine
 from coterie.array._core.types import DType, NDArray
-from coterie.array._core.validation import MisdeclaredError
+from coterie.array._core.validation import ShapeError
 from coterie.ml._inputs import admitted, has_unknown_rows, is_frame
 from coterie.ml._rows import Rows, stored_order, with_known_rows, with_nan
 
@@ -289,23 +289,18 @@ def _admitting(method: _Method) -> _Method:
         def with_data(data: Sequence[object]) -> object:
             return method(self, *data[: len(args)], **dict(zip(named, data[len(args) :], strict=True)))
 
-        data = admitted(*given, counts_rows=reads_now, backs_up=name not in ("fit", "partial_fit", "score"))
+        data = admitted(*given, counts_rows=reads_now)
         try:
             result = with_data(data)
         except _NeedsMemoryError:
             if is_chunked(*given) or self._has_settings():
                 raise
             result = with_data(compute(*data, traverse=False))
-        except MisdeclaredError as error:
-            if (
-                error.is_masked
-                or self._has_settings()
-                or not reads_now
-                or not any(map(has_unknown_rows, given))
-            ):
+        except ShapeError:
+            if self._has_settings() or not reads_now or not any(map(has_unknown_rows, given)):
                 raise
             cause = "a Dask input had other rows when they were counted, as after a random filter"
-            result = with_data(admitted(*given, counts_rows=False, backs_up=False))
+            result = with_data(admitted(*given, counts_rows=False))
             warn_caller(f"{cause}, so it was loaded into memory; call its persist() first")
         if has_names and is_refit:
             validate_data(self, borrowed_dask.meta_of(X), skip_check_array=True)

@@ -13,11 +13,11 @@ from coterie.array._core.validation import is_from
 from coterie.array._runtime import foreign
 
 
-def admitted(*data: Any, counts_rows: bool = True, backs_up: bool = True) -> list[Any]:
+def admitted(*data: Any, counts_rows: bool = True) -> list[Any]:
     """Return the data with chunked arrays in place of Dask's arrays and data frames, Zarr arrays and the like.
 
     With `counts_rows`, Dask first counts the rows of each chunk whose length is unknown, for all data together.
-    Computing such an array would otherwise load all of it. For `backs_up`, see `foreign.admit`.
+    Computing such an array would otherwise load all of it.
     """
     arrays = [_as_array(one) if is_frame(one) else one for one in data]
     if len(data) > 1 and any(map(foreign.is_dask_array, data)):
@@ -32,9 +32,7 @@ def admitted(*data: Any, counts_rows: bool = True, backs_up: bool = True) -> lis
             arrays[at] = borrowed_dask.with_chunks(arrays[at], chunks)
     # SciPy's sparse matrices and arrays all have `nnz`.
     return [
-        one
-        if isinstance(one, np.ndarray) or hasattr(type(one), "nnz")
-        else foreign.admit(one, backs_up=backs_up)
+        one if isinstance(one, np.ndarray) or hasattr(type(one), "nnz") else foreign.admit(one)
         for one in arrays
     ]
 

@@ -97,7 +97,7 @@ def accuracy_score(
     >>> accuracy_score(da.asarray([1, 0, 1, 1]), [1, 0, 0, 1])
     0.75
     """
-    y_true, y_pred, sample_weight = with_known_rows(*admitted(y_true, y_pred, sample_weight, backs_up=False))
+    y_true, y_pred, sample_weight = with_known_rows(*admitted(y_true, y_pred, sample_weight))
     if not is_chunked(y_true, y_pred):
         if sample_weight is not None:
             sample_weight = np.asarray(sample_weight, float)

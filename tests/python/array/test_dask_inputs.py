@@ -1,5 +1,6 @@
 """Dask arrays whose chunks are masked or vary, as arguments of Coterie's functions. NumPy is the oracle."""
 
+import contextlib
 import multiprocessing
 import operator
 import pickle
@@ -11,7 +12,6 @@ import pytest
 
 import coterie.array as da
 from coterie.array._core import spilling
-from coterie.array._dask import backups
 from coterie.exceptions import UnavailableError
 
 MATRIX = np.cov(np.random.default_rng(0).random((4, 9)))
@@ -174,7 +174,10 @@ def test_a_mask_that_dask_does_not_declare():
         assert_same(da.histogram(x), np.histogram(values))
         with pytest.raises(TypeError, match=r"map_blocks\(np.ma.asarray\)"):
             da.from_dask(x).sum().compute()
-        assert da.sum(x).compute() == values.sum()
+        with pytest.raises(TypeError, match="masked elements"):
+        da.sum(x).compute()
+    x = x.map_blocks(np.ma.asarray)
+    assert da.sum(x).compute() == values.sum()
         assert da.sum(x.map_blocks(np.ma.asarray)).compute() == values.sum()
 
 
@@ -250,7 +253,7 @@ class TestDasksDefaultClient:
         client.close()
         assert total.compute() == 0
 
-    def test_may_close_before_a_result_of_its_arrays_is_computed(self, client):
+    def test_must_be_open_while_it_holds_an_input(self, client):
         x = lazy(INTEGERS).persist()
         frame = x.to_dask_dataframe().persist()
         inputs = x, x * 1, x[x > 0], x[x > 0].persist(), dask.array.ma.masked_equal(x, 0), frame
@@ -258,15 +261,8 @@ class TestDasksDefaultClient:
         where = da.map_blocks(lambda block: block * ("Dask" in threading.current_thread().name), x)
         assert {one.compute() for one in (*totals, where.sum())} == {12}
         client.close()
-        assert {one.compute() for one in totals} == {12}
-
-    def test_does_not_send_large_arrays_here(self, client, monkeypatch):
-        monkeypatch.setattr(backups, "SIZE_MAX", 8)
-        x = lazy(INTEGERS).persist()
-        totals = da.sum(x), da.sum(x[x > 0])
-        client.close()
         for total in totals:
-            with pytest.raises(UnavailableError, match="has closed"):
+            with pytest.raises(UnavailableError, match="closed"):
                 total.compute()
 
     def test_releases_them_after_an_error(self, client):
@@ -290,7 +286,12 @@ class TestDasksDefaultClient:
     def test_is_not_awaited_by_a_forked_child(self, make, persists):
         x = make(INTEGERS)
         total = da.sum(x.persist() if persists else x)
-        child = multiprocessing.get_context("fork").Process(target=lambda: assert_same(total, 12))
+
+        def compute():
+            with pytest.raises(UnavailableError, match="parent") if persists else contextlib.nullcontext():
+                assert_same(total, 12)
+
+        child = multiprocessing.get_context("fork").Process(target=compute)
         child.start()
         child.join(20)
         child.kill()

@@ -11,7 +11,7 @@ import functools
 import os
 import sys
 import weakref
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from numbers import Integral
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol, Self
 
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from coterie.array._core.base import Array
     from coterie.array._core.context import ComputeContext
     from coterie.array._core.expressions import BlockFunction
-    from coterie.array._core.types import Function
 
 _Report = Callable[[int, int | None], None]
 
@@ -31,7 +30,7 @@ _Report = Callable[[int, int | None], None]
 class Adapter(Protocol):
     """What arrays need in order to work with Dask's objects."""
 
-    def admit(self, x: Any, *, backs_up: bool) -> Array:
+    def admit(self, x: Any) -> Array:
         """Convert an array or a data frame."""
 
     def admit_argument(self, thing: Any) -> object:
@@ -42,14 +41,6 @@ class Adapter(Protocol):
 
     def fill_mask(self, x: Any) -> object:
         """Return an array with nan in place of its masked floats."""
-
-    def record_call(
-        self, function: Function, again: Function, args: tuple[Any, ...], kwargs: Mapping[str, Any]
-    ) -> Any:
-        """Call a function, so that `again` can repeat the call if an input was misdeclared."""
-
-    def repeat_method(self, name: str, array: Any, /, *args: Any, **kwargs: Any) -> Any:
-        """Repeat the recorded call of a method."""
 
     def prepare(self, nodes: Sequence[ArrayNode], engine: Engine | None) -> list[ArrayNode]:
         """Return expressions whose inputs belong to one new computation."""

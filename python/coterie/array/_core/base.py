@@ -94,7 +94,6 @@ def assign(array: BaseArray, other: BaseArray) -> None:
     state.token = None
     state.windows = None
     state.is_mapped = False
-    state.origin = None
 
 
 def is_same(one: BaseArray, other: BaseArray) -> bool:

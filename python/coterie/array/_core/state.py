@@ -22,8 +22,6 @@ class State:
     windows: tuple[Any, list[tuple[int, int]]] | None = None
     #: Whether this is the direct result of `map_blocks` or a similar function; see `misfits`.
     is_mapped: bool = False
-    #: A `replay.Origin`, if the program has built this array from Dask's.
-    origin: Any = None
 
 
 class BaseArray:

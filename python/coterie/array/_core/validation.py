@@ -93,12 +93,6 @@ def _encoded_columns(table: Any) -> dict[str, NDArray]:
     }
 
 
-class MisdeclaredError(TypeError, ValueError):
-    """A chunk from Dask has a mask, a dtype or a shape that was not declared."""
-
-    is_masked = False
-
-
 def check_unmasked(block: object, dtype: DType, name: str) -> None:
     """Raise TypeError if a block has masked elements, whose mask would be lost."""
     if np.ma.is_masked(block):

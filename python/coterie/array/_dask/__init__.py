@@ -1,7 +1,7 @@
 """The exchange with Dask. A reader who does not care about Dask can skip this directory.
 
 adapter                                   all that the lower layers may call
-inputs, graphs, backups, replay           Dask's objects as inputs of our arrays
+inputs, graphs                            Dask's objects as inputs of our arrays
 collection, disguise, tasks, requests     our arrays as inputs of Dask's graphs
 schedulers, progress                      the settings of Dask's schedulers, and its progress bars
 lazy_writes                               xarray's delayed writes

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from coterie.array._core.context import ComputeContext
-from coterie.array._dask import graphs, inputs, progress, replay
+from coterie.array._dask import graphs, inputs, progress
 from coterie.array._runtime import foreign
 
 
@@ -19,8 +19,6 @@ class DaskAdapter:
     admit_argument = staticmethod(inputs.admit_argument)
     reads_array = staticmethod(inputs.reads_dask_array)
     uses_client = staticmethod(inputs.uses_client)
-    record_call = staticmethod(replay.record_call)
-    repeat_method = staticmethod(replay.repeat_method)
     prepare = staticmethod(graphs.prepare)
     layers_of = staticmethod(graphs.layers_of)
     progress_bars = staticmethod(progress.progress_bars)

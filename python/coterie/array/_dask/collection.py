@@ -70,8 +70,7 @@ def from_dask(x: Any) -> Array:
     **Clusters.** If a `distributed.Client` is Dask's default scheduler when you pass a Dask array without
     `from_dask`, its workers compute and hold that array's chunks, even with ``scheduler="synchronous"``. This does
     not apply inside a task, or to an expression that is pickled or that a forked child inherits. If that array is
-    persisted on the cluster, the function that you call waits for it, and keeps a local copy if it has at most
-    128 MiB. You need that copy to compute the result after the client has closed, or in a forked child.
+    persisted on the cluster, compute the result before the client closes.
 
     **Masks.** `from_dask`, `map_blocks` and `store` treat a masked Dask array like Coterie's own. If you pass it
     directly to other functions, these rules apply:
@@ -82,9 +81,8 @@ def from_dask(x: Any) -> Array:
     - Extremes, quantiles and cumulative functions that skip nan, such as `nanmax`, replace masked floats by nan.
     - The rest read the mask at once, in an extra pass, and drop it if it hides nothing.
 
-    A Dask array can have masked chunks without declaring so, as after boolean indexing. Coterie then builds the
-    expression again, and computes some chunks twice. Where it cannot, as with `from_dask`, writes or xarray, it
-    raises a `TypeError` that says how to declare the mask.
+    A Dask array can have masked chunks without declaring so, as after boolean indexing. The computation then raises
+    a `TypeError` that says how to declare the mask. Likewise, it refuses a chunk of another shape than was declared.
 
     Examples
     --------
@@ -93,7 +91,7 @@ def from_dask(x: Any) -> Array:
     np.float64(16.0)
     """
     # Our arrays also pass for Dask arrays.
-    return x.copy() if isinstance(x, Array) else inputs.from_dask(x, backs_up=False)
+    return x.copy() if isinstance(x, Array) else inputs.from_dask(x)
 
 
 def from_delayed(

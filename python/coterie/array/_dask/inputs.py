@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import math
+import sys
 import weakref
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from coterie._base.borrowed import dask as borrowed_dask, dask_dataframe
+from coterie._base.system import at_fork
 from coterie._coterie import ArrayNode
 from coterie._distributed import layers
 from coterie._distributed.scope import default_client, is_dask_worker, is_future, is_instance
@@ -19,22 +20,23 @@ from coterie.array._core import calls, chunking
 from coterie.array._core.adapters import DaskInput
 from coterie.array._core.base import Array, from_node
 from coterie.array._core.context import ComputeContext
-from coterie.array._core.expressions import Block, Region, functions_in, last_operation, operations_of
+from coterie.array._core.expressions import Block, functions_in, operations_of
 from coterie.array._core.masks import LazyFillValue, Masked, fill_value_of
-from coterie.array._core.resolver import Resolver, Unresolved, unresolved_of
+from coterie.array._core.resolver import Resolver, Unresolved
 from coterie.array._core.types import Chunks, DType, NDArray, Shape
 from coterie.array._core.unresolved import promise, resolved_inputs, steps_of
-from coterie.array._core.validation import REMEDY, MisdeclaredError, check_plain, declared, fitting
-from coterie.array._dask import backups, graphs as dask_graphs
+from coterie.array._core.validation import REMEDY, check_plain, declared, fitting
+from coterie.array._dask import graphs as dask_graphs
 from coterie.array._runtime.foreign import has_masked_chunks, is_dask_array
+from coterie.exceptions import UnavailableError
 
 if TYPE_CHECKING:
     from distributed import Client, Future
 
 
-def admit(x: Any, *, backs_up: bool) -> Array:
+def admit(x: Any) -> Array:
     """Convert an array or a data frame that was passed in place of one of our arrays."""
-    return _admit_masked(x) if has_masked_chunks(x) else from_dask(x, is_implicit=True, backs_up=backs_up)
+    return _admit_masked(x) if has_masked_chunks(x) else from_dask(x, is_implicit=True)
 
 
 def admit_argument(thing: Any) -> object:
@@ -48,9 +50,7 @@ def admit_argument(thing: Any) -> object:
     return thing.result() if is_future(thing) else dask_graphs.Argument(thing)
 
 
-def from_dask(
-    x: Any, *, is_implicit: bool = False, backs_up: bool = True, fill_value: object = None
-) -> Array:
+def from_dask(x: Any, *, is_implicit: bool = False, fill_value: object = None) -> Array:
     """Convert an array or a data frame of Dask.
 
     An implicit conversion must work wherever `np.asarray(x)` would. So Dask's default client computes the chunks, and
@@ -66,42 +66,18 @@ def from_dask(
     if has_masked_chunks(x):
         from dask.array import ma
 
-        data = from_dask(ma.getdata(x), is_implicit=is_implicit, backs_up=backs_up)
-        mask = from_dask(ma.getmaskarray(x), is_implicit=is_implicit, backs_up=backs_up)
+        data = from_dask(ma.getdata(x), is_implicit=is_implicit)
+        mask = from_dask(ma.getmaskarray(x), is_implicit=is_implicit)
         return promise(
             Masked(data, mask, LazyFillValue(x) if fill_value is None else fill_value), x.chunks, x.dtype
         )
-    client = _scheduling_client() if backs_up else None
     if x.size > 0 and default_client() is not None and layers.needs_futures(x):
         graph = x.persist().dask
         futures = [graph[key] for key in dask_graphs.keys_of(x)]
         if (held := from_futures(futures, x.chunks, x.dtype)) is not None:
-            return held if client is None else _with_backup(held, client, futures)
-        array = promise(_Blocks(x, x.chunks, x.dtype, "Dask"), x.chunks, x.dtype)
-    else:
-        array = from_graph(x, x.chunks, x.dtype, "Dask", is_implicit=is_implicit)
-    if client is not None and isinstance(blocks := unresolved_of(array), _Blocks):
-        import distributed
-
-        blocks.backup = backups.back_up(client, distributed.futures_of(x))
-    return array
-
-
-def _with_backup(held: Array, client: Client, futures: Sequence[Future]) -> Array:
-    """Return an array that reads the same futures, or a copy of their values once their client has closed."""
-    backup = backups.back_up(client, futures, held.nbytes)
-
-    @functools.cache
-    def join_blocks() -> NDArray:
-        blocks = np.fromiter((backup.values()[one.key] for one in futures), object).reshape(held.numblocks)
-        return calls.joined(blocks, held.dtype, "a future")[0]
-
-    def read(_block: Block, region: Region, _inputs: object) -> NDArray:
-        return np.array(join_blocks()[tuple(slice(*span) for span in region)])
-
-    call: Any = last_operation(calls.node(held))
-    function = backups.WithBackup(call.function, backup, calls.wrap(read, "a future", [], held.dtype))
-    return from_node(call._replace(function=function).build([]), held.chunks, held.dtype)
+            return held
+        return promise(_Blocks(x, x.chunks, x.dtype, "Dask"), x.chunks, x.dtype)
+    return from_graph(x, x.chunks, x.dtype, "Dask", is_implicit=is_implicit)
 
 
 def reads_dask_array(array: Array) -> bool:
@@ -181,19 +157,7 @@ def _as_block(chunks: Chunks, dtype: DType, name: str, value: object, block: Blo
 
 def _checked(dtype: DType, name: str, value: object, shape: tuple[int, ...]) -> NDArray:
     remedy = f"if its length varies, as after a random filter, call persist() on the Dask input first. Otherwise, {REMEDY}"
-    with _checking_declaration([value]):
-        return np.asarray(declared(fitting(value, shape, name, remedy), dtype, name))
-
-
-@contextlib.contextmanager
-def _checking_declaration(blocks: Iterable[object]) -> Iterator[None]:
-    """Turn the refusal of chunks into the error that `replay` handles."""
-    try:
-        yield
-    except (TypeError, ValueError) as cause:
-        error = MisdeclaredError(*cause.args)
-        error.is_masked = any(map(np.ma.is_masked, blocks))
-        raise error from None
+    return np.asarray(declared(fitting(value, shape, name, remedy), dtype, name))
 
 
 def from_futures(futures: Sequence[Future], chunks: Sequence[Shape], dtype: DType) -> Array | None:
@@ -213,7 +177,8 @@ def from_futures(futures: Sequence[Future], chunks: Sequence[Shape], dtype: DTyp
 class _Blocks(Unresolved, DaskInput):
     """Chunks of unknown size in bytes. Dask's scheduler computes those of all such inputs together."""
 
-    backup: backups.Backup | None = None
+    #: Whether this process is a forked child of the one that has made the input.
+    is_inherited = False
 
     def __init__(self, collection: Any, chunks: Chunks, dtype: DType, name: str) -> None:
         super().__init__()
@@ -228,25 +193,42 @@ class _Blocks(Unresolved, DaskInput):
             steps = {self, *(one for one in resolver.waiting() if isinstance(one, _Blocks))} - computed.keys()
             inputs = [one.collection for one in steps]
             keys = [dask_graphs.keys_of(one) for one in inputs]
-            get = _scheduler_for(resolver.context)
+            for one in steps:
+                one.check_futures()
+            get = _scheduler_for(resolver.context, is_forked=any(one.is_inherited for one in steps))
             graph = dask_graphs.merged(inputs, [key for own in keys for key in own])
-            if needed := [one.backup for one in steps if one.backup and one.backup.is_needed]:
-                import dask
-
-                graph = backups.restore_futures(graph, needed)
-                get = dask.get  # a forked child has neither the client nor Dask's threads
             results = get(graph, keys)
             computed.update(zip(steps, results, strict=True))
         blocks = np.fromiter(computed.pop(self), object).reshape(self._counts)
-        with _checking_declaration(blocks.flat):
-            elements, chunks = calls.joined(blocks, self._dtype, self._name)
+        elements, chunks = calls.joined(blocks, self._dtype, self._name)
         return resolver.keep_result(elements, chunks)
 
+    def check_futures(self) -> None:
+        """Raise an error if the chunks need a future that this process cannot fetch."""
+        distributed = sys.modules.get("distributed")
+        futures = distributed.futures_of(self.collection) if distributed else []
+        if any(self.is_inherited or future.client.status != "running" for future in futures):
+            raise UnavailableError(
+                "an input is held by a Dask client that was closed or belongs to the parent process; compute the "
+                "result before that, or pass x.compute() instead of x"
+            )
 
-def _scheduler_for(context: ComputeContext) -> Any:
+
+def _mark_inherited() -> None:
+    for one in DaskInput.instances:
+        if isinstance(one, _Blocks):
+            one.is_inherited = True
+
+
+at_fork(after_in_child=_mark_inherited)
+
+
+def _scheduler_for(context: ComputeContext, *, is_forked: bool) -> Any:
     """Return Dask's default scheduler. Unless that is a client, it keeps to the request's threads."""
     import dask.base
 
+    if is_forked and default_client() is not None:  # the client's thread exists only in the parent
+        return dask.get
     settings = {} if _scheduling_client() else context.settings_for_dask
     get: Any = dask.base.get_scheduler(scheduler=settings.pop("scheduler", None))
     get = get or layers.threaded_scheduler(None)

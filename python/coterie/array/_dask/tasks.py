@@ -37,7 +37,7 @@ from coterie.array._core.masks import parts_of
 from coterie.array._core.resolver import boxed
 from coterie.array._core.types import NDArray
 from coterie.array._core.unresolved import resolved_inputs
-from coterie.array._core.validation import REMEDY, MisdeclaredError
+from coterie.array._core.validation import REMEDY
 from coterie.array._dask import graphs as dask_graphs, schedulers as dask_schedulers
 from coterie.array._dask.schedulers import context_of_task
 from coterie.array._runtime import running
@@ -106,7 +106,6 @@ class ChunkTasks(ArrayLayer):
         self._name = token(x)
         self.array = x.copy()
         state_of(self.array).token = self._name
-        state_of(self.array).origin = state_of(x).origin
         super().__init__([self.array], join)
 
     @functools.cached_property
@@ -273,18 +272,6 @@ class _LocalTask:
         self._part = part
 
     def __call__(self) -> object:
-        try:
-            return self._computed(self._arrays)
-        except MisdeclaredError as error:
-            origins = [state_of(x).origin for x in self._arrays]
-            if not error.is_masked or not any(origins):
-                raise
-        pairs = zip(self._arrays, origins, strict=True)
-        return self._computed(
-            [x if origin is None else origin.masked.rechunk(x.chunks) for x, origin in pairs]
-        )
-
-    def _computed(self, arrays: Sequence[Array]) -> object:
         raise NotImplementedError
 
     def _selected(self, arrays: Sequence[Array]) -> list[Array]:
@@ -308,8 +295,8 @@ class _LocalTask:
 class _ChunkTask(_LocalTask):
     """Returns the elements of a part of an array, or of an array with a single chunk."""
 
-    def _computed(self, arrays: Sequence[Array]) -> object:
-        (x,) = self._selected(arrays)
+    def __call__(self) -> object:
+        (x,) = self._selected(self._arrays)
         (elements,) = running.run(context_of_task([x], is_part=self._part is not None), [x])
         return _as_chunk(elements, x)
 
@@ -317,7 +304,8 @@ class _ChunkTask(_LocalTask):
 class WholeTask(_LocalTask):
     """Computes arrays in one request, and returns a `Whole` for each."""
 
-    def _computed(self, arrays: Sequence[Array]) -> list[Whole]:
+    def __call__(self) -> list[Whole]:
+        arrays = self._arrays
         context = context_of_task(arrays)
         is_unknown = any(math.isnan(x.size) and x.npartitions > 1 for x in arrays)
         known = running.resolve_all(context, arrays) if is_unknown else arrays

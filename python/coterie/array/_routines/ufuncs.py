@@ -13,7 +13,6 @@ from coterie._base.borrowed.xarray import LABELED_ARRAYS
 from coterie.array._core.base import Array, arrays_in
 from coterie.array._core.interface import Operand
 from coterie.array._core.validation import has_unit, is_from
-from coterie.array._runtime import recording
 from coterie.array._runtime.foreign import admit, admit_all, is_dask_array, is_delayed
 
 __all__ = [
@@ -101,12 +100,10 @@ class Ufunc(Generic[_Result]):
     def __call__(self, first: Operand, second: Array, /, **settings: Any) -> _Result: ...
     @overload
     def __call__(self, /, *args: Any, **settings: Any) -> Any: ...
-    @recording.record
     def __call__(self, /, *args: Any, **settings: Any) -> Any:
         operands = _admit_operands(args)
         return self._ufunc(*operands, **(admit_all(settings) if arrays_in(operands) else settings))
 
-    @recording.record
     def outer(self, first: Any, second: Any, **settings: Any) -> Any:
         """Apply the ufunc to each pair of an element of `first` and an element of `second`."""
         operands = _admit_operands((first, second))

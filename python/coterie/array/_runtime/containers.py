@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import collections
-import functools
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -31,7 +30,7 @@ def replaced(change: _Change, args: Any, matches: Callable[[Any], bool] | None =
 
 def admit_dask_arrays(args: tuple[object, ...]) -> tuple[Any, ...]:
     """Convert the Dask arrays among the arguments, so that they are computed with ours."""
-    return map_arrays(functools.partial(foreign.admit, backs_up=False), args, _has_numpy_chunks)
+    return map_arrays(foreign.admit, args, _has_numpy_chunks)
 
 
 def replace_all_arrays(change: _Change, args: tuple[object, ...]) -> tuple[Any, ...]:

@@ -36,10 +36,8 @@ from coterie.array._sources.reading import from_source, is_source
 _FAMILIAR = frozenset({np.ndarray, int, float, complex, bool, str, slice, type(None), list, tuple, dict})
 
 
-def admit(thing: Any, *, backs_up: bool = True) -> Any:
+def admit(thing: Any) -> Any:
     """Return a chunked array for data that is lazy or stored, and anything else unchanged.
-
-    A caller that computes the array at once needs no `backups`, and passes ``backs_up=False``.
 
     Raises
     ------
@@ -52,8 +50,8 @@ def admit(thing: Any, *, backs_up: bool = True) -> Any:
         raise TypeError("a delayed object has no shape and dtype; pass da.from_delayed(value, shape, dtype)")
     if is_lazy(thing):
         if is_from(thing, "xarray"):
-            return admit(thing.data, backs_up=backs_up)
-        return adapters.dask().admit(thing, backs_up=backs_up)
+            return admit(thing.data)
+        return adapters.dask().admit(thing)
     check_plain(thing)
     if isinstance(thing, np.ndarray) or is_from(thing, "xarray") or not is_source(thing):
         return thing
