@@ -8,6 +8,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from coterie._base.remote import with_retries
 from coterie.array._core import chunking
 from coterie.array._core.base import Array, known_shape

@@ -545,11 +545,8 @@ def from_array(
     if isinstance(x, (list, tuple)) and _has_lazy_or_masked(x := foreign.admit_all(x)):
         return shapes.stack(x).rechunk(chunks)
     if getitem is None:
-        x = decode_table(x)
+        x = _unlabeled(decode_table(x))
         check_plain(x)
-        if is_from(x, *borrowed_xarray.LABELED_ARRAYS):
-            data = borrowed_xarray.data_of(getattr(x, "variable", x))
-            x = data if isinstance(data, np.ndarray) else x
     if isinstance(x, np.ma.MaskedArray):
         return from_numpy(x, chunks, copy)
     if not isinstance(meta, np.ndarray | np.generic | None):
@@ -566,6 +563,13 @@ def from_array(
     if isinstance(x, np.ndarray):
         x = snapshot(x, copy)
     return from_source(x, chunks, dtype, lock, getitem, asarray)
+
+
+def _unlabeled(x: Any) -> Any:
+    """Return the NumPy array that an xarray object holds in memory, and any other object itself."""
+    is_labeled = is_from(x, *borrowed_xarray.LABELED_ARRAYS)
+    data = borrowed_xarray.data_of(getattr(x, "variable", x)) if is_labeled else x
+    return data if isinstance(data, np.ndarray) else x
 
 
 def _has_lazy_or_masked(items: Sequence[object]) -> bool:
