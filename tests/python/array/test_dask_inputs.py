@@ -172,12 +172,9 @@ def test_a_mask_that_dask_does_not_declare():
     for x in (selected(values), dask.array.from_delayed(dask.delayed(values), (6,), values.dtype)):
         assert_same(da.ma.getmaskarray(x), values.mask)
         assert_same(da.histogram(x), np.histogram(values))
-        with pytest.raises(TypeError, match=r"map_blocks\(np.ma.asarray\)"):
-            da.from_dask(x).sum().compute()
-        with pytest.raises(TypeError, match="masked elements"):
-        da.sum(x).compute()
-    x = x.map_blocks(np.ma.asarray)
-    assert da.sum(x).compute() == values.sum()
+        for function in (da.from_dask, da.sum):
+            with pytest.raises(TypeError, match=r"map_blocks\(np.ma.asarray\)"):
+                function(x).compute()
         assert da.sum(x.map_blocks(np.ma.asarray)).compute() == values.sum()
 
 
