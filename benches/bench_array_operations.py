@@ -287,7 +287,7 @@ def seconds(run: Callable[[], object]) -> float:
 def measure(workload: Workload) -> np.ndarray:
     """Check a workload's result, and return Coterie's and NumPy's least times."""
     kind, name, function, operands, chunks = workload
-    lazy = [da.from_array(one, chunks or (len(one) // 4, *one.shape[1:])) for one in operands]
+    lazy = [da.from_array(one, chunks or (len(one) // 4, *one.shape[1:]), copy=False) for one in operands]
 
     def ours() -> np.ndarray:
         return np.asarray(function(da, *lazy).compute(threads=1))

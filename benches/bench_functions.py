@@ -48,7 +48,7 @@ def workloads(dtype: str) -> Iterator[tuple[str, Callable[..., Any], list[np.nda
 
 def compare(name: str, function: Callable[..., Any], operands: list[np.ndarray]) -> float:
     """Measure a workload, and return Coterie's speedup."""
-    lazy = [da.from_array(operand) for operand in operands]
+    lazy = [da.from_array(operand, copy=False) for operand in operands]
     runs = [lambda: function(*lazy).compute(threads=1), lambda: function(*operands)]
     np.testing.assert_allclose(runs[0](), runs[1](), rtol=1e-4, err_msg=name)
     ours, theirs = np.transpose([[timeit(run, number=1) for run in runs] for _ in range(ROUNDS)])

@@ -297,7 +297,7 @@ def arrays() -> Output:
         yield "This part needs NumPy: pip install numpy"
         return
     numbers = np.random.default_rng(0).random(10_000_000)
-    x = da.from_array(numbers, chunks=1_000_000)
+    x = da.from_array(numbers, chunks=1_000_000, copy=False)
     formulas: dict[str, Callable[[ModuleType, Any], Any]] = {
         "sum(x)": lambda _xp, x: x.sum(),
         "mean(sin²x + cos²x)": lambda xp, x: (xp.sin(x) ** 2 + xp.cos(x) ** 2).mean(),

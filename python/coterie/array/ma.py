@@ -27,8 +27,8 @@ import numpy as np
 from coterie.array._core.base import Array, assign
 from coterie.array._core.interface import SplitEvery
 from coterie.array._core.masks import is_masked, known_fill_value
-from coterie.array._core.memory import needs_copy
 from coterie.array._core.types import ArrayLike, Axes, ChunksLike, DType, DTypeLike, NDArray
+from coterie.array._core.validation import check_plain
 from coterie.array._routines import creation, elementwise, indexing, mask_rules, masking, reductions, shapes
 from coterie.array._routines.reductions import average
 from coterie.array._runtime.foreign import may_have_mask
@@ -84,7 +84,7 @@ def masked_array(
     >>> da.ma.masked_array([1, 2, 3], mask=[True, False, False]).sum().compute()
     np.int64(5)
     """
-    data = creation.asarray(data, dtype, chunks, copy=needs_copy(data) or None)
+    data = creation.asarray(data, dtype, chunks)
     mask = elementwise.asarray(mask, bool)
     if mask.size == 1:
         mask = mask.reshape((1,) * data.ndim)
@@ -232,7 +232,8 @@ def _value_for(a: Array, value: object = None) -> NDArray:
     if value is None:
         # As in NumPy, the default fill value wraps around if an integer dtype is too small for it.
         return np.asarray(np.ma.default_fill_value(a.dtype)).astype(a.dtype)
-    return np.asarray(value, a.dtype)
+    check_plain(value)
+    return np.array(value, a.dtype)
 
 
 def filled(a: ArrayLike, fill_value: object = None) -> Array:

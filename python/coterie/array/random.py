@@ -26,6 +26,7 @@ from coterie._coterie import ArrayNode
 from coterie.array._core import calls, chunking
 from coterie.array._core.base import Array, arrays_in, from_node, known_shape, with_chunks
 from coterie.array._core.expressions import Region
+from coterie.array._core.memory import snapshots
 from coterie.array._core.types import ArrayLike, ChunksLike, DType, DTypeLike, NDArray, ShapeLike
 from coterie.array._routines.arguments import as_shape, key_along, template_of
 from coterie.array._routines.elementwise import asarray, astype, broadcast
@@ -275,11 +276,11 @@ class Generator:
         # The multivariate distributions draw a vector for each element. The vectors form the last axis, and are as
         # long as the parameter `colors` or `pvals`.
         if name.startswith("multi"):
-            parameters = tuple(np.asarray(one).copy()[()] for one in parameters)
+            parameters = tuple(np.asarray(admit(one)).copy()[()] for one in parameters)
             inner = (len(parameters[0 if name.endswith("hypergeometric") else 1]),)
             shape = _shape(size)
         else:
-            parameters = tuple(asarray(one) if np.ndim(one) else admit(one) for one in parameters)
+            parameters = tuple(asarray(one) if np.ndim(one) else snapshots(admit(one)) for one in parameters)
             shape = _shape(size, *parameters)
         arrays = arrays_in(parameters)
         with_blocks = template_of(parameters)

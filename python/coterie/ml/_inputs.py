@@ -8,7 +8,6 @@ from typing import Any
 import numpy as np
 
 from coterie._base.borrowed import dask as borrowed_dask, dask_dataframe
-from coterie._base.warning import warn_caller
 from coterie.array._core.validation import is_from
 from coterie.array._runtime import foreign
 
@@ -73,13 +72,11 @@ def _text_columns(frame: Any) -> list[Any]:
 
 
 def _check_same_order(arrays: list[Any]) -> None:
-    """Warn if Dask's arrays come from shuffles with different methods or partitions, which give different orders."""
+    """Raise an error if Dask's arrays come from shuffles with different methods or partitions, which give different orders."""
     if len(set(filter(None, map(dask_dataframe.shuffles_of, arrays)))) > 1:
-        # It is no error, because the rows do match after sorting by a unique key.
-        warn_caller(
+        raise ValueError(
             "these arrays were shuffled separately, so their rows may not match: pass the columns of the data frame "
-            "without `values` or `to_dask_array`, or call `persist()` on the frame before you select them",
-            UserWarning,
+            "without `values` or `to_dask_array`, or call `persist()` on the frame before you select them"
         )
 
 

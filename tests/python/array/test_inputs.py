@@ -47,6 +47,23 @@ def test_a_later_change_to_an_input_has_no_effect(name):
     assert x.compute().tolist() == [0, 1, 2, 3]
 
 
+@pytest.mark.parametrize(
+    ("build", "values"),
+    [
+        (lambda x, a: da.percentile(x[x > 0], a), [10.0, 90]),
+        (np.add.reduceat, [1, 3]),
+        (lambda x, a: da.piecewise(x, [x > 2], [a, 0]), 3.0),
+        (lambda _, a: da.random.default_rng(1).poisson(a, 3), 20.0),
+    ],
+)
+def test_a_later_change_to_another_argument_has_no_effect(build, values):
+    x, a = da.arange(6.0, chunks=2), np.array(values)
+    expected = build(x, a).compute()
+    result = build(x, a)
+    a[...] = 0
+    assert_array_equal(result.compute(), expected)
+
+
 @pytest.mark.parametrize("dtype", ["f8", ">i8", "M8[s]", "c16"])
 def test_a_large_input_is_copied_in_any_layout(dtype):
     a = np.arange(1_100_000).astype(dtype).reshape(11, 100, 1000).transpose(2, 0, 1)[::-1]

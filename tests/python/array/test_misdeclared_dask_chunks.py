@@ -38,5 +38,7 @@ def test_an_input_with_another_dtype_or_shape_is_refused(function, error, comput
 
 def test_public_functions_can_be_pickled():
     functions = [getattr(module, name) for module in (da, da.ma, da.linalg) for name in module.__all__]
-    for function in filter(inspect.isfunction, (*functions, da.Array.sum, da.Array.__add__, da.Array.__pow__)):
+    for function in filter(
+        inspect.isfunction, (*functions, da.Array.sum, da.Array.__add__, da.Array.__pow__)
+    ):
         assert pickle.loads(pickle.dumps(function)) is function

@@ -510,10 +510,10 @@ def test_a_subclass_with_its_own_ufuncs_gets_a_warning():
         assert da.sum(np.ones(2).view(kind)).compute() == 2
 
 
-def test_comparing_bytes_with_text_warns():
+def test_comparing_bytes_with_text_is_refused():
     names = da.from_array(np.array([b"a", b"b"]))
-    with pytest.warns(RuntimeWarning, match=r"astype\(str\)"):
-        assert (names == "a").tolist() == [False, False]
+    with pytest.raises(TypeError, match=r"astype\(str\)"):
+        da.equal(names, "a")
     assert (names.astype(str) == "a").tolist() == [True, False]
 
 

@@ -226,13 +226,16 @@ def test_arrays_that_dask_made_of_a_shuffled_frame_keep_the_order_of_its_partiti
 
 
 @pytest.mark.slow
-def test_rows_and_labels_that_dask_shuffled_differently_get_a_warning() -> None:
+def test_rows_and_labels_that_dask_shuffled_differently_are_refused() -> None:
     table = dd.from_pandas(numbered(), npartitions=4)
     X = table.shuffle("group")[["x"]].to_dask_array()
     # Dask's optimizer chooses the number of partitions for each selection of columns from Parquet files.
     y = table.shuffle("group", npartitions=2).y.to_dask_array()
-    with pytest.warns(UserWarning, match="shuffled separately"):
+    with pytest.raises(ValueError, match="shuffled separately"):
         ml.LinearRegression().fit(X, y)
+    table = table.shuffle("group").persist()
+    model = ml.LinearRegression().fit(table[["x"]].to_dask_array(), table.y.to_dask_array())
+    np.testing.assert_allclose(model.coef_, [2])
 
 
 @pytest.fixture

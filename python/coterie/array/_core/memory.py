@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
 from numpy.lib.array_utils import byte_bounds
 from numpy.lib.stride_tricks import as_strided
 
 from coterie._coterie import ArrayNode, array_compute
 from coterie.array._core import chunking, ownership
-from coterie.array._core.base import Array, from_node, new_array
+from coterie.array._core.base import Array, from_node, map_arrays, new_array
 from coterie.array._core.context import current_context
 from coterie.array._core.masks import Masked
 from coterie.array._core.resolver import Resolver, Unresolved
@@ -76,6 +78,11 @@ def snapshot(x: NDArray, copy: bool | None = None) -> NDArray:
     lowest = x[tuple(slice(-1, None) if stride < 0 else slice(1) for stride in x.strides)]
     covered = as_strided(lowest.ravel().view(np.uint8), (high - low,), (1,))
     return np.ndarray(x.shape, x.dtype, _copied(covered), x.ctypes.data - low, x.strides)
+
+
+def snapshots(arguments: Any) -> Any:
+    """Apply `snapshot` to the NumPy arrays among arguments that are used later, also inside lists, tuples and dicts."""
+    return map_arrays(snapshot, arguments, lambda thing: isinstance(thing, np.ndarray))
 
 
 def _copied(x: NDArray) -> NDArray:

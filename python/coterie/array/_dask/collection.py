@@ -63,7 +63,7 @@ def from_dask(x: Any) -> Array:
 
     After a shuffle, as in `merge`, all columns of a data frame are shuffled in memory by Dask's ``"tasks"`` method,
     so that each selection of columns has its rows in the same order. Arrays from `values` or `to_dask_array` are
-    shuffled separately; estimators warn if those shuffles differ in their methods or numbers of partitions.
+    shuffled separately; estimators refuse shuffles that differ in their methods or numbers of partitions.
 
     Notes
     -----

@@ -13,7 +13,7 @@ import numpy as np
 from coterie.array import linalg
 from coterie.array._core import calls
 from coterie.array._core.base import Array, assign, is_unresolved, map_arrays, try_counting
-from coterie.array._core.memory import from_numpy
+from coterie.array._core.memory import from_numpy, snapshots
 from coterie.array._core.threads import this_thread
 from coterie.array._core.types import ArrayLike, Axes, Casting, DTypeLike, Function, NDArray
 from coterie.array._core.validation import check_plain, is_from
@@ -151,6 +151,7 @@ def _reduce_by_numpy(
     # A trial call on one element gives the dtype of the result.
     dtype = call(np.ones((1,) * x.ndim, x.dtype), *([0] for _ in args), **settings).dtype
     masks = [] if where is True else [elementwise.asarray(where)]
+    args, settings = snapshots((args, settings))
 
     def reduce(block: NDArray, *masks: NDArray) -> NDArray:
         return call(block, *args, **settings, **({"where": masks[0]} if masks else {}))

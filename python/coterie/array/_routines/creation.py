@@ -341,6 +341,8 @@ def linspace(
         raise ValueError(f"Number of samples, {num}, must be non-negative.")
     if np.ndim(start) or np.ndim(stop):
         raise TypeError("start and stop of linspace() must be numbers, not arrays")
+    check_plain(start)
+    check_plain(stop)
     # Like NumPy, compute in the common dtype of both ends (Python numbers are weakly typed), and convert afterwards.
     exact = np.result_type(start, stop)
     exact = exact if exact.kind in "fc" else np.dtype(float)

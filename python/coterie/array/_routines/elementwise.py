@@ -12,13 +12,12 @@ from typing import Any, overload
 
 import numpy as np
 
-from coterie._base.warning import warn_caller
 from coterie._coterie import ArrayNode
 from coterie.array._core import calls, chunking, result_chunks
 from coterie.array._core.base import Array, from_node, is_unresolved
 from coterie.array._core.calls import node
 from coterie.array._core.masks import has_mask, is_masked
-from coterie.array._core.memory import from_numpy
+from coterie.array._core.memory import from_numpy, snapshots
 from coterie.array._core.types import ArrayLike, Casting, Chunks, DType, DTypeLike, NDArray
 from coterie.array._core.unresolved import AwaitsElements, Part, promise
 from coterie.array._runtime import foreign
@@ -122,10 +121,9 @@ def apply(ufunc: np.ufunc, *operands: Any) -> Any:
             raise
         # The text columns of FITS and HDF5 files hold bytes, though astropy shows and compares them as strings.
         if {np.dtype(kind).kind for kind in kinds} == {"S", "U"}:
-            message = (
+            raise TypeError(
                 "bytes never equal strings; convert the bytes with x.astype(str) before you compare them"
-            )
-            warn_caller(message)
+            ) from None
         compare = operator.eq if ufunc is np.equal else operator.ne
         return mapped(compare, compare.__name__, list(map(asarray, operands)), bool)
     try:
@@ -647,7 +645,9 @@ def piecewise(x: ArrayLike, condlist: Any, funclist: Sequence[Any], *args: objec
             f"with {len(conditions)} condition(s), either {len(conditions)} or {len(conditions) + 1} functions are expected"
         )
 
+    functions = snapshots(list(funclist))
+
     def apply_each(block: NDArray, *conditions: NDArray) -> NDArray:
-        return np.piecewise(block, list(conditions), list(funclist), *args, **kw)
+        return np.piecewise(block, list(conditions), functions, *args, **kw)
 
     return updated(apply_each, "piecewise", x, *conditions)

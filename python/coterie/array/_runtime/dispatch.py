@@ -21,6 +21,7 @@ import numpy as np
 from coterie.array._core import adapters
 from coterie.array._core.base import arrays_in, is_unresolved, map_arrays
 from coterie.array._core.masks import is_masked, refuse_mask
+from coterie.array._core.memory import snapshots
 from coterie.array._core.selection import before_selection
 from coterie.array._core.types import Function
 from coterie.array._core.unresolved import AwaitsElements, AwaitsLengths
@@ -102,6 +103,7 @@ def dispatch(function: Function, *args: object, **kwargs: object) -> Any:
         if function not in MASK_RULES:
             raise refuse_mask(function)
         return MASK_RULES[function](function, own, *args, **kwargs)
+    args, kwargs = snapshots((args, kwargs))
     objects = [array.dtype for array in arrays if array.dtype.hasobject]
     if not objects:
         return describe(AwaitsLengths(own, args, kwargs), own, args, kwargs)
