@@ -121,11 +121,18 @@ def test_writing_to_a_numpy_array_copies_no_operand():
 def test_a_list_of_masked_arrays_keeps_their_masks(wrap):
     row = np.ma.masked_array([1, 2], [False, True])
     assert wrap([row, row]).compute().tolist() == [[1, None], [1, None]]
+    assert wrap([1.0, np.ma.masked]).compute().tolist() == [1, None]
 
 
 def test_a_masked_fill_value_is_refused():
     with pytest.raises(TypeError, match="masked_array"):
         da.full(2, np.ma.masked)
+
+
+def test_store_sees_that_an_xarray_target_holds_its_source():
+    numbers = np.arange(400_000)
+    da.store(da.from_array(numbers, 50_000, copy=False)[::-1], xr.DataArray(numbers), threads=1)
+    assert_array_equal(numbers, np.arange(400_000)[::-1])
 
 
 def map_by_hand(path):

@@ -12,7 +12,7 @@ from coterie._coterie import ArrayNode, array_compute
 from coterie.array._core import chunking, ownership
 from coterie.array._core.base import Array, from_node, map_arrays, new_array
 from coterie.array._core.context import current_context
-from coterie.array._core.masks import Masked
+from coterie.array._core.masks import Masked, fill_value_of
 from coterie.array._core.resolver import Resolver, Unresolved
 from coterie.array._core.threads import this_thread
 from coterie.array._core.types import Chunks, ChunksLike, NDArray
@@ -50,7 +50,7 @@ def from_numpy(x: NDArray, chunks: ChunksLike = "auto", copy: bool | None = Fals
     if isinstance(x, np.ma.MaskedArray):
         data = from_numpy(np.asarray(x), chunks, copy)
         mask = from_numpy(np.ma.getmaskarray(x), data.chunks, copy)
-        return promise(Masked(data, mask, x.fill_value), data.chunks, data.dtype)
+        return promise(Masked(data, mask, fill_value_of(x)), data.chunks, data.dtype)
     chunks = chunking.of_source(x, chunks, x.shape, x.dtype)
     if x.dtype.hasobject:
         return promise(Objects(snapshot(x, copy), chunks), chunks, x.dtype)

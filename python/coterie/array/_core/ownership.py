@@ -7,12 +7,14 @@ import weakref
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.lib.array_utils import byte_bounds
 
+from coterie._base.borrowed import xarray as borrowed_xarray
 from coterie.array._core.types import NDArray
+from coterie.array._core.validation import is_from
 
 
 class _Mapping(NamedTuple):
@@ -24,6 +26,13 @@ class _Mapping(NamedTuple):
 
 # The engine's views of memory do not lead to its owner, so borrowed maps are looked up by address.
 _borrowed_maps: weakref.WeakKeyDictionary[mmap.mmap, _Mapping] = weakref.WeakKeyDictionary()
+
+
+def unlabeled(x: Any) -> Any:
+    """Return the NumPy array that an xarray object holds in memory, and any other object itself."""
+    is_labeled = is_from(x, *borrowed_xarray.LABELED_ARRAYS)
+    data = borrowed_xarray.data_of(getattr(x, "variable", x)) if is_labeled else x
+    return data if isinstance(data, np.ndarray) else x
 
 
 def may_borrow(x: NDArray) -> bool:

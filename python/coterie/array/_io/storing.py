@@ -121,7 +121,7 @@ def store(
     copies = [source.copy() for source in sources]
 
     # Chunks are written in any order. If a target is also an input, a chunk could be overwritten before it is read.
-    is_unsafe = _overwrites_input(sources, targets, each_region)
+    is_unsafe = _overwrites_input(sources, list(map(ownership.unlabeled, targets)), each_region)
     # If a write reads its own target, run it in this process. A cluster reruns the tasks of a dead worker,
     # and a rerun task would read its own earlier output.
     stays_here = is_unsafe is not None
@@ -195,7 +195,7 @@ def _overwrites_input(sources: list[Array], targets: list[object], regions: list
 def _source_of(operation: Operation) -> object:
     """Return the NumPy array, file or other object that an operation reads, or None."""
     if isinstance(operation, Call) and (reader := operation.function.reader) is not None:
-        return reader.source
+        return ownership.unlabeled(reader.source)
     return np.asarray(operation.elements) if isinstance(operation, Memory) else None
 
 

@@ -9,14 +9,14 @@ from typing import Any, Literal, TypedDict, Unpack, overload
 
 import numpy as np
 
-from coterie._base.borrowed import xarray as borrowed_xarray
 from coterie._coterie import ArrayNode
 from coterie.array._core import calls, chunking
 from coterie.array._core.base import Array, from_node, known_shape, map_arrays, with_chunks
 from coterie.array._core.masks import has_mask
 from coterie.array._core.memory import from_numpy, snapshot
+from coterie.array._core.ownership import unlabeled
 from coterie.array._core.types import ArrayLike, ChunksLike, DType, DTypeLike, NDArray, ShapeLike
-from coterie.array._core.validation import check_plain, decode_table, is_from
+from coterie.array._core.validation import check_plain, decode_table
 from coterie.array._routines import elementwise, shapes
 from coterie.array._routines.arguments import as_shape
 from coterie.array._runtime import foreign
@@ -547,7 +547,7 @@ def from_array(
     if isinstance(x, (list, tuple)) and _has_lazy_or_masked(x := foreign.admit_all(x)):
         return shapes.stack(x).rechunk(chunks)
     if getitem is None:
-        x = _unlabeled(decode_table(x))
+        x = unlabeled(decode_table(x))
         check_plain(x)
     if isinstance(x, np.ma.MaskedArray):
         return from_numpy(x, chunks, copy)
@@ -565,13 +565,6 @@ def from_array(
     if isinstance(x, np.ndarray):
         x = snapshot(x, copy)
     return from_source(x, chunks, dtype, lock, getitem, asarray)
-
-
-def _unlabeled(x: Any) -> Any:
-    """Return the NumPy array that an xarray object holds in memory, and any other object itself."""
-    is_labeled = is_from(x, *borrowed_xarray.LABELED_ARRAYS)
-    data = borrowed_xarray.data_of(getattr(x, "variable", x)) if is_labeled else x
-    return data if isinstance(data, np.ndarray) else x
 
 
 def _has_lazy_or_masked(items: Sequence[object]) -> bool:
