@@ -186,3 +186,22 @@ def test_a_cached_url_needs_no_listing_of_its_directory(cache: str, tmp_path: Pa
             assert bag.read_text(url, storage_options=options).compute(scheduler="sync") == ["1\n", "2\n"]
         finally:
             server.shutdown()
+
+
+def test_a_bucket_with_versions_keeps_no_draft(store: Any, options: dict[str, Any]) -> None:
+    store.mkdir("versions")
+    store.make_bucket_versioned("versions")
+    numbers = bag.range(4, npartitions=2)
+    numbers.map(str).to_textfiles("s3://versions/out", storage_options=options, scheduler="sync")
+    failing = numbers.map(lambda n: str(1 / (3 - n)))
+    with pytest.raises(ZeroDivisionError):
+        failing.to_textfiles("s3://versions/out", storage_options=options, scheduler="sync")
+    listing = store.call_s3("list_object_versions", Bucket="versions")
+    assert [each["Key"] for each in listing["Versions"]] == ["out/0.part", "out/1.part"]
+    assert "DeleteMarkers" not in listing
+
+
+def test_a_mistyped_bucket_is_not_created(store: Any, options: dict[str, Any]) -> None:
+    with pytest.raises(FileNotFoundError, match="no bucket 'dtaa'"):
+        bag.from_sequence(["a"]).to_textfiles("s3://dtaa/out", storage_options=options, scheduler="sync")
+    assert not store.exists("dtaa")

@@ -604,6 +604,8 @@ class Bag(Lazy):
     ) -> Any:
         r"""Write one text file per partition, with one line per element, and return the paths.
 
+        A newline separates the elements, unless an element already ends with one.
+
         Parameters
         ----------
         path : path or list of paths
@@ -621,11 +623,13 @@ class Bag(Lazy):
         Until then, they are in hidden directories called ``.NAME.unfinished``. A killed program leaves those behind;
         bags never read them, and the next run removes them. Ctrl-C during the renaming takes effect after it.
 
-        In an object store, renaming is a copy and a delete, so it needs both permissions. A missing bucket is
-        created. A local file keeps its mode when it is replaced, and symbolic links are followed.
+        In an object store, renaming is a copy and a delete, so it needs both permissions, and the bucket must exist.
+        In S3 with versioning, the temporary version is deleted if you have ``s3:DeleteObjectVersion``. A local file
+        keeps its mode when it is replaced, and symbolic links are followed.
 
-        Files from an earlier run with more partitions raise an error, and another program's output causes a warning.
-        With `name_function` or a list of paths, there is no such check.
+        Old parts that this call would not replace raise `ConfigError` before anything is written. These are files
+        with a number in place of the ``*``, with the name that `name_function` gives a later partition, or with a
+        default name such as ``0.part`` or ``part.0.parquet``. To write beside them, pass a list of paths.
         """
         check_compression(compression)
         output = _writing.Output(path, self.npartitions, name_function, storage_options, ".part")
@@ -670,7 +674,9 @@ class Bag(Lazy):
         """Return a lazy `Item` whose `compute` returns a pandas DataFrame.
 
         The elements can be tuples, dicts or single values. `meta` gives the names and types of the columns as
-        a dict, a list of pairs, or an empty DataFrame.
+        a dict, a list of pairs, or an empty DataFrame. It may select columns, parse text and round floats. A cast that
+        would give another value, such as ``"False"`` to True or 300 to 44, raises `ValueError`, and so does a date such
+        as ``"01/02/2024"``.
 
         With ``dask[dataframe]`` installed, the result also has the columns and methods of a Dask data frame, such as
         `head` and `groupby`. They work partition by partition. "Data frames" in the manual's page on bags has the rules.

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from coterie.bag._files import Text, counted_back, cut_with_head, lines
-from coterie.bag._tasks import here, warn
+from coterie.bag._tasks import here
 
 if TYPE_CHECKING:
     from _csv import Reader
@@ -24,6 +24,8 @@ _DELIMITERS = ",;\t|"
 _SAMPLE = 100
 # The maximum length of a cell. Without a limit, an unclosed quote could pull the rest of the file into memory.
 _CELL = 1 << 27
+# Matches a cell that is a number, a date or a time.
+_NUMBER = re.compile(r"\W*\d[\d\W]*")
 
 
 class Format(NamedTuple):
@@ -41,6 +43,8 @@ class _Layout(NamedTuple):
     dialect: Dialect
     #: The lines before the first row.
     header: list[str]
+    #: How many cells a row may have if those without a name are empty, as when each line ends with a delimiter.
+    padded_width: int = 0
 
 
 def blocks(text: Text, given: Format, length: int | None, size: int) -> list[tuple[Text, _Layout | None]]:
@@ -63,7 +67,7 @@ def rows(text: Text, given: Format, layout: _Layout | None = None) -> Iterator[d
         head = list(itertools.islice(source, given.skiprows + _SAMPLE))
         layout = _layout(head, given, text)
         source = itertools.chain(_recounted(head, text), source)
-    names, dialect, header = layout
+    names, dialect, header, padded_width = layout
     width = len(names)
     if list(itertools.islice(source, len(header))) != header:
         raise OSError(f"{text.shown} has another header than when the bag was created: create the bag again")
@@ -74,8 +78,16 @@ def rows(text: Text, given: Format, layout: _Layout | None = None) -> Iterator[d
         row: dict[object, object] = dict(zip(names, cells, strict=False))
         if len(cells) < width:
             row |= dict.fromkeys(names[len(cells) :], given.restval)
-        elif len(cells) > width and _filled(cells) > width:
-            row[given.restkey] = cells[width:]
+        elif len(cells) > width:
+            filled = _filled(cells)
+            # An empty extra cell counts too: in `sofa,1,200,` it is the last column, which 200 has pushed out.
+            if given.restkey is None and (filled > width or (filled and len(cells) > padded_width)):
+                raise csv.Error(
+                    f"a row has {len(cells)} cells, but there are {width} columns: put quotes around a cell that contains "
+                    f"{_reader((), dialect).dialect.delimiter!r}, or set restkey='rest' to keep extra cells. {here.location()}"
+                )
+            if filled > width:
+                row[given.restkey] = cells[width:]
         yield row
 
 
@@ -124,48 +136,66 @@ def _layout(head: list[str], given: Format, text: Text) -> _Layout:
         dialect = {"delimiter": named[1]} | dialect
     is_known = dialect.keys() & {"delimiter", "dialect"} or len(given.fieldnames or "..") == 1
     guesses = [dialect | {"delimiter": each} for each in _DELIMITERS if each not in dialect.values()]
-    tables = [_Table(head[start:], choice) for choice in ([dialect] if is_known else guesses)]
+    choices = [dialect] if is_known else guesses
+    if given.fieldnames is not None:
+        table = _fitting([_Table(head[start:], each) for each in choices], len(given.fieldnames), start, path)
+        names = _distinct(given.fieldnames, path)
+        return _Layout(names, table.dialect, head[:start], table.usual_width())
+    tables = [_Table(head[start:], _spaced(head[start:], each)) for each in choices]
     # In a tie, the first delimiter wins, which is the comma.
     table = max(tables, key=_Table.score)
-    if given.fieldnames is not None:
-        width = len(given.fieldnames)
-        fitting = max(
-            tables, key=lambda each: max(each.count(width), len(each.rows) // 2 if each is tables[0] else 0)
-        )
-        return _Layout(_distinct(given.fieldnames, path), fitting.dialect, head[:start])
-    _check_doubts(table, tables, given, start, path)
+    if given.restkey is None and (skipped := _title_lines(table, tables, start, path)):
+        return _layout(head, given._replace(skiprows=start + skipped), text)
+    for other in tables:
+        fits_all = other.score() == len(other.rows) > 1
+        if other is not table and (fits_all or other.score() == table.score() > 1):
+            raise _two_delimiters(table, other, start, path)
     list(_records(head[start : start + table.header_end], table.dialect, text))  # checks the header's quotes
     names = table.rows[0] if table.rows else []
     # Drop trailing empty columns, which spreadsheets often save.
-    names = names[: max(map(_filled, table.rows), default=0)]
-    return _Layout(_distinct(names, path), table.dialect, head[: start + table.header_end])
+    names = _distinct(names[: max(map(_filled, table.rows), default=0)], path)
+    padded_width = max(table.width, table.usual_width(1))
+    return _Layout(names, table.dialect, head[: start + table.header_end], padded_width)
 
 
-def _check_doubts(table: _Table, tables: list[_Table], given: Format, start: int, path: str) -> None:
-    """Raise an error if the file may start with a title, or may use a different delimiter.
+def _spaced(head: list[str], dialect: Dialect) -> Dialect:
+    """Make a space part of the delimiter if one follows each delimiter in the header, as in `name, city`."""
+    header = next(filter(str.strip, head), "")
+    delimiter = dialect.get("delimiter", ",")
+    is_spaced = header.count(delimiter) == header.count(f"{delimiter} ") > 0
+    is_default = "dialect" not in dialect and delimiter != " "
+    return {"skipinitialspace": True} | dialect if is_spaced and is_default else dialect
 
-    Warn instead of raising if the file also makes sense the way `csv.DictReader` reads it.
-    """
-    is_default = table is tables[0] and start == given.skiprows
-    is_regular = table.count(table.width) == len(table.rows)
-    for other in tables:
-        fits_all = other.width > 1 and other.count(other.width) == len(other.rows) > 1
-        if other is not table and (fits_all or other.score() == table.score() > 1):
-            both = [each.dialect["delimiter"] for each in (table, other)]
-            doubt = f"the cells of {path} may be separated by {both[0]!r} or by {both[1]!r}: set delimiter="
-            makes_sense = is_regular or not fits_all
-        elif given.restkey is None and (line := other.header_behind_title(table)) is not None:
-            doubt = (
-                f"the first row of {path} has fewer cells than those from line {start + line + 1} on: if it is a title, set "
-                f"skiprows={start + line}; if it is the header, set delimiter= and restkey=, or fieldnames="
-            )
-            makes_sense = len(tables) == 1 or (_filled(table.rows[0]) > 1 if other is table else is_regular)
-        else:
-            continue
-        if not (is_default and makes_sense):
-            raise csv.Error(doubt)
-        warn(doubt)
-        return
+
+def _fitting(tables: list[_Table], width: int, start: int, path: str) -> _Table:
+    """Return the table in which most rows have `width` cells. If there is none, return the first."""
+    fitting = [each for each in tables if not each.is_quoted and each.count(width) > len(each.rows) // 2]
+    fitting.sort(key=lambda each: -each.count(width))
+    if len(fitting) > 1 and fitting[0].count(width) == fitting[1].count(width):
+        raise _two_delimiters(fitting[0], fitting[1], start, path)
+    return (fitting or tables)[0]
+
+
+def _two_delimiters(first: _Table, second: _Table, start: int, path: str) -> csv.Error:
+    return csv.Error(
+        f"the cells of {path}, from line {start + first.starts[0] + 1} on, may be separated by "
+        f"{first.dialect['delimiter']!r} or by {second.dialect['delimiter']!r}: set delimiter="
+    )
+
+
+def _title_lines(chosen: _Table, tables: list[_Table], start: int, path: str) -> int:
+    """Return the number of lines above the header. Raise an error if they may be either a title or data."""
+    possible = [(line, each) for each in tables if (line := each.header_behind_title(chosen)) is not None]
+    if not possible:
+        return 0
+    if evident := [line for each in tables if (line := each.evident_header())]:
+        return min(evident)
+    line, table = min(possible, key=lambda pair: pair[0])
+    remedy = "restkey='rest'" if table is chosen else f"delimiter={chosen.dialect['delimiter']!r}"
+    raise csv.Error(
+        f"the first row of {path} does not fit the rows from line {start + line + 1} on: if it is a title, set "
+        f"skiprows={start + line}; if it is the header, set {remedy}"
+    )
 
 
 class _Table:
@@ -173,11 +203,15 @@ class _Table:
 
     def __init__(self, head: list[str], dialect: Dialect) -> None:
         self.dialect = dialect
+        self._head = head
         self.header_end = len(head)
         self.rows: list[list[str]] = []
         # The line on which each row starts.
         self.starts: list[int] = []
         reader = _reader(head, dialect)
+        sample, delimiter = "".join(head), reader.dialect.delimiter
+        #: Whether the delimiter occurs, but only between quotes.
+        self.is_quoted = delimiter in sample and delimiter not in re.sub(r'"[^"\r\n]*"', "", sample)
         start = 0
         # Ignore errors, because the sample may end inside quotes. Real errors are raised later, when the rows are read.
         with contextlib.suppress(csv.Error, ValueError):
@@ -196,7 +230,48 @@ class _Table:
     def score(self) -> int:
         """Return how many rows fit the header; 0 if the delimiter splits no row, or only the header."""
         divides = self.width > 1 and (len(self.rows) == 1 or self.count(1) < len(self.rows) - 1)
-        return self.count(self.width) if divides else 0
+        return self.count(self.width) if divides and not self.is_quoted else 0
+
+    def usual_width(self, first: int = 0) -> int:
+        """Return the most common number of cells in the rows from `first` on. In a tie, the smallest wins."""
+        counts = Counter(sorted(map(len, self.rows[first:])))
+        return max(counts, key=counts.__getitem__, default=0)
+
+    def evident_header(self) -> int | None:
+        """Return the line of a header that is clearly below a title, or None.
+
+        Such a header is the first of the widest rows and has no numbers. It stands above a column of numbers, or
+        below a blank line.
+        """
+        widths = list(map(_filled, self.rows))
+        width = max(widths, default=0)
+        at = widths.index(width) if widths else 0
+        body = self.rows[at + 1 :]
+        if not 0 < at <= len(body) or any(len(cells) < width for cells in body):
+            return None
+        if any(_NUMBER.fullmatch(str(name)) for name in self.rows[at]):
+            return None
+        above, line, below = self.starts[at - 1 : at + 2]
+        if line - above > 1 == below - line and (at == 1 or max(widths[:at]) == 1):
+            return line
+        return line if max(widths[:at]) == 1 and self._names_numbers(at) else None
+
+    def _names_numbers(self, at: int) -> bool:
+        """Return whether a row has no numbers, but stands above a column of numbers."""
+        if any(_NUMBER.fullmatch(str(name)) for name in self.rows[at]):
+            return False
+        columns = zip(*self.rows[at + 1 :], strict=False)
+        filled = ([str(cell) for cell in column if cell != ""] for column in columns)
+        return any(column and all(map(_NUMBER.fullmatch, column)) for column in filled)
+
+    def _has_wide_title(self) -> bool:
+        """Return whether the second row looks like a header, and the first is written differently, as `Sales, 2026` is."""
+        if len(self.rows) < 3 or _filled(self.rows[1]) < self.width or not self._names_numbers(1):
+            return False
+        first, second, third = self.starts[:3]
+        space = f"{self.dialect.get('delimiter', ',')} "
+        is_prose = space in self._head[first] and space not in self._head[second]
+        return is_prose or _filled(self.rows[0]) < self.width or second - first > 1 == third - second
 
     def header_behind_title(self, chosen: _Table) -> int | None:
         """Return the line of the likely header after a title, or None.
@@ -211,6 +286,8 @@ class _Table:
             return self.starts[-wide] if wide > 1 and chosen.width == 1 else None
         line = self.starts[widths.index(usual)]
         if self is chosen:
+            if usual == self.width and widths[0] > 1 and self._has_wide_title():
+                return self.starts[1]
             # A title row is either narrower than the usual row, or has one filled cell (spreadsheets pad the rest).
             return line if usual > self.width or widths[0] == 1 else None
         # `chosen` may have guessed its delimiter from a title row, while the real header uses this table's delimiter.

@@ -10,7 +10,12 @@ from collections.abc import Iterator
 from typing import IO
 
 from coterie._base.contexts import contextmanager
-from coterie.bag._storage import Disk, Options, locate
+from coterie.bag._storage import OBJECT_STORE, Disk, Options, locate
+
+
+def is_object_store(path: str) -> bool:
+    """Return whether a path is in a bucket, possibly behind a cache."""
+    return any(map(OBJECT_STORE.match, path.split("::")))
 
 
 def draft_directory(path: str) -> str:
@@ -30,6 +35,8 @@ def draft_of(path: str, options: Options) -> Iterator[tuple[IO[bytes], str]]:
     try:
         file = system.open(draft, "wb")
     except FileNotFoundError:
+        if is_object_store(path):  # `makedirs` would create the bucket
+            raise
         system.makedirs(directory, exist_ok=True)
         file = system.open(draft, "wb")
     with file:

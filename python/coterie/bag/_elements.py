@@ -19,6 +19,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from coterie._base.exports import import_on_use
 from coterie._distributed.cancellation import checked
+from coterie.bag._casts import cast_column
 from coterie.bag._files import Text, lines
 from coterie.bag._known import FLAT, Lines, not_blank
 from coterie.bag._tasks import Part, Whole, here, skip, unstored
@@ -473,4 +474,8 @@ def frame(part: Part, meta: Any, columns: Sequence[str] | None) -> object:
     if meta is None:
         return pd.DataFrame(list(part), columns=columns)
     types = meta.dtypes if isinstance(meta, pd.DataFrame) else pd.Series(dict(meta), dtype=object)
-    return pd.DataFrame(list(part), columns=list(types.index)).astype(types.to_dict())
+    # Start from the objects, because pandas would turn integers into floats if one is missing.
+    result = pd.DataFrame(list(part), columns=list(types.index), dtype=object)
+    for position, dtype in enumerate(types):
+        result.isetitem(position, cast_column(result.iloc[:, position], dtype))
+    return result

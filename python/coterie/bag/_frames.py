@@ -9,7 +9,6 @@ import operator
 from collections.abc import Callable, Sequence
 from typing import Any, cast
 
-from coterie._base.warning import warn_caller
 from coterie.bag import _elements as each
 from coterie.bag._delayed import computed
 from coterie.bag._lazy import Item, Lazy, delayed_items, expressions_of
@@ -80,12 +79,9 @@ class LazyFrame(Item):
             self._call("__setattr__", name, value)
         elif name in self._column_names():
             self[name] = value
+        elif hasattr(type(value), "__dask_graph__") and not name.startswith("_"):
+            raise AttributeError(f"the frame has no column {name!r}: to add one, use frame[{name!r}] = ...")
         else:
-            message = f"the frame has no column {name!r}: to add one, use frame[{name!r}] = ..."
-            if hasattr(type(value), "__dask_graph__") and not name.startswith("_"):
-                raise AttributeError(message)
-            if not name.startswith("_"):
-                warn_caller(f"this sets only an attribute, because {message}")
             super().__setattr__(name, value)
 
     def __eq__(self, other: object) -> Any:

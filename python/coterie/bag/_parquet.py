@@ -29,7 +29,8 @@ _ROWS = 1 << 16
 # How many bytes are requested first from the end of a remote file, where its metadata is. That may be the whole file.
 _TAIL = 1 << 18
 _MAGIC = b"PAR1"
-_FLOAT32_MAX = 3.4028235677973366e38
+# The largest numbers that do not round to infinity.
+_FLOAT_MAX = {"halffloat": 65519.99, "float": 3.4028235677973366e38}
 _NULL = "__HIVE_DEFAULT_PARTITION__"
 
 
@@ -180,7 +181,7 @@ def _check_kinds(values: list[Any], has_integers: bool, kind: DataType) -> None:
         raise ValueError(f"integers are mixed with values such as {values[0]!r}, and would become {kind}")
     if hasattr(kind, "value_field") and any(isinstance(value, (str, bytes)) for value in values):
         raise ValueError(f"as {kind}, a string would become a list of its characters")
-    if types.is_float32(kind) and any(_FLOAT32_MAX < abs(value) < math.inf for value in values):
+    if (limit := _FLOAT_MAX.get(str(kind))) and any(limit < abs(float(value)) < math.inf for value in values):
         raise ValueError(f"as {kind}, a number would become infinite")
 
 
@@ -192,10 +193,16 @@ def _check_exact(values: Iterable[Any], kind: DataType) -> None:
     values = [value for value in given if type(value) is not int]
     _check_kinds(values, len(values) < len(given), kind)
     if types.is_struct(kind):
-        for field in kind:
-            _check_exact((value.get(field.name) for value in values if isinstance(value, dict)), field.type)
+        for index, field in enumerate(kind):
+            cells = (
+                value[index] if isinstance(value, tuple) else dict(value).get(field.name) for value in values
+            )
+            _check_exact(cells, field.type)
     elif types.is_map(kind):
+        _check_exact((key for value in values for key in dict(value)), kind.key_type)
         _check_exact((item for value in values for item in dict(value).values()), kind.item_type)
+    elif types.is_dictionary(kind):
+        _check_exact(given, kind.value_type)
     elif hasattr(kind, "value_field"):
         _check_exact(itertools.chain.from_iterable(values), kind.value_type)
     elif types.is_integer(kind) or types.is_temporal(kind):

@@ -194,22 +194,21 @@ def read_csv(
     before that row. The arguments up to `blocksize` work as in `read_text`, and all others as in
     `csv.DictReader`.
 
-    Unless you pass `delimiter`, the reader detects it. If a file is ambiguous, an error or a warning names the
-    argument to set.
+    The reader detects the delimiter and skips a title. If a file can be read in two ways, a `csv.Error` names the
+    line and the argument that decides.
 
     Notes
     -----
-    Irregular files are read as follows:
+    The first 100 lines decide how a file is read:
 
-    - The delimiter is a comma, a semicolon, a tab or ``|``, or what a first line such as ``sep=;`` names. If two fit
-      all of the first 100 lines, the reader takes the comma with a warning, or else raises `csv.Error`.
+    - The delimiter is a comma, a semicolon, a tab or ``|``, or what a first line such as ``sep=;`` names.
+    - A title is skipped if it is narrower than the header, and the header is below a blank line or above a column of
+      numbers. Other titles need `skiprows`.
     - Blank lines and unnamed empty columns at the end are dropped. A row of empty cells is kept.
-    - A title above the header raises a `csv.Error` that suggests `skiprows`, or only a warning if the file could be
-      correct as it is. A title with as many cells as the table is mistaken for the header.
     - An unclosed quote or a duplicate column name raises `csv.Error`.
-    - A short row is filled with `restval`, and extra cells are listed under `restkey`. Both default to None.
+    - A short row is filled with `restval`. A row with extra cells raises `csv.Error`, unless `restkey` names a key for them.
     - Line breaks in a cell are kept. With `blocksize`, a block that ends inside a cell raises `csv.Error`.
-    - Spaces around cells are kept, unless you pass ``skipinitialspace=True``.
+    - Spaces around cells are kept. If a space follows each delimiter in the header, `skipinitialspace` defaults to True.
 
     Examples
     --------

@@ -3,22 +3,22 @@
 from __future__ import annotations
 
 import contextlib
+import fnmatch
 import glob
 import io
 import os
 import posixpath
 import re
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from coterie._base.address import without_password
 from coterie._base.interrupts import Uninterrupted
 from coterie._base.system.paths import is_held_open, with_slashes
-from coterie._base.warning import warn_caller
 from coterie.bag._compression import compressing
-from coterie.bag._drafts import draft_directory, draft_of
+from coterie.bag._drafts import draft_directory, draft_of, is_object_store
 from coterie.bag._lazy import Item, compute
 from coterie.bag._running import Settings
 from coterie.bag._storage import DRAFTS, Disk, Options, Paths, absolute, locate
@@ -32,8 +32,8 @@ if TYPE_CHECKING:
 NameFunction = Callable[[int], str] | None
 # How many drafts (temporary files) are renamed at once. In an object store, each rename takes two requests.
 _RENAMES = 16
-# Matches the names of part files from Dask, Spark or pandas, or from a bag that was written with another pattern.
-_PARTS_OF_OTHERS = re.compile(r"(?![._])(\d+\..*|part[.-].*|.*\.parquet|.+=.*)")
+# Matches the default names of Dask's Parquet files, and of Spark's files.
+_PARTS_OF_OTHERS = re.compile(r"part\.\d+\.parquet|part-\d{5}(-.+)?")
 
 
 class Output:
@@ -58,42 +58,40 @@ class Output:
         for directory, name in map(posixpath.split, self.paths):
             self._directories[directory].add(name)
         for directory in self._directories:
-            system, inner, *_ = locate(directory, options)
-            # In an object store, `makedirs` only creates the bucket. Many users are not allowed to do that, so a
-            # `PermissionError` is ignored unless the path is local.
-            ignored = () if type(system) is Disk else (PermissionError,)
-            with contextlib.suppress(*ignored):
-                system.makedirs(inner, exist_ok=True)
+            _prepare(directory, options)
 
     def _named(self, pattern: str, count: int, name_function: NameFunction, ending: str) -> list[str]:
         if is_directory := "*" not in pattern:
             pattern = posixpath.join(pattern, f"*{ending}")
         if pattern.count("*") > 1:
             raise ConfigError(f"{without_password(pattern)!r} has more than one *")
-        if name_function is not None:
-            return [pattern.replace("*", name_function(index)) for index in range(count)]
         # Leading zeros make the names sort in the order of the partitions.
-        numbers = [str(index).zfill(len(str(count - 1))) for index in range(count)]
+        label = name_function or (lambda index: str(index).zfill(len(str(count - 1))))
+        labels = list(map(label, range(count)))
         start, end = absolute(pattern).rsplit("*", 1)
-        (directory, prefix) = posixpath.split(start)
-        (suffix, slash, below) = end.partition("/")
-        self._numbered = re.compile(rf"{re.escape(prefix)}\d+{re.escape(suffix)}")
-        # Look for files from an earlier run with more partitions, which this run would not replace.
+        directory, prefix = posixpath.split(start)
+        suffix, slash, below = end.partition("/")
         system, inner, *_ = locate(directory, self._options)
-        others = _listed(system, inner) - {prefix + number + suffix for number in numbers}
-        old = sorted(name + slash + below for name in filter(self._numbered.fullmatch, others))
-        if old := [name for name in old if not slash or system.exists(f"{inner}/{name}")]:
+        listed = _listed(system, inner)
+        if name_function is None:
+            self._numbered = re.compile(rf"{re.escape(prefix)}\d+{re.escape(suffix)}")
+            parts = set(filter(self._numbered.fullmatch, listed))
+        else:
+            later = {prefix + each + suffix for each in _later_labels(name_function, count, len(listed))}
+            parts = {name for name in later if name.partition("/")[0] in listed} | _series(
+                listed, prefix, suffix
+            )
+        if not slash:
+            parts |= _default_parts(
+                listed, "*" if is_directory else f"{glob.escape(prefix)}*{glob.escape(suffix)}"
+            )
+        old = sorted(name + slash + below for name in parts - {prefix + each + suffix for each in labels})
+        if old := [name for name in old if "/" not in name or system.exists(f"{inner}/{name}")]:
             raise ConfigError(
                 f"{without_password(directory)}/{old[0]} is left from an earlier run ({len(old)} in total). Old files would be read with the new "
-                "ones: remove them first"
+                "ones: remove them first, or pass a list of paths to write beside them"
             )
-        if is_directory and (foreign := sorted(filter(_PARTS_OF_OTHERS.fullmatch, others))):
-            warn_caller(
-                f"{without_password(directory)} also has {foreign[0]}, which will be read together with the new files: remove the parts of "
-                "earlier output, or write to another directory",
-                UserWarning,
-            )
-        return [pattern.replace("*", number) for number in numbers]
+        return [pattern.replace("*", each) for each in labels]
 
     def save(self, drafts: Sequence[Call], settings: Settings) -> list[str]:
         """Evaluate expressions that each write a draft, rename the drafts, and return the final names."""
@@ -122,6 +120,48 @@ class Output:
             for draft in filter(None, map(DRAFTS.fullmatch, _listed(system, inner))):
                 if (name := draft[1] or draft[2]) in names or self._numbered.fullmatch(name):
                     _remove(system, f"{inner}/{draft[0]}")
+
+
+def _later_labels(name_function: Callable[[int], str], first: int, count: int) -> Iterator[str]:
+    """Yield what a run with more partitions would have put in place of the `*`."""
+    # The function may fail in any way for an index that it does not expect, as when it looks names up in a list.
+    with contextlib.suppress(Exception):
+        labels = map(name_function, range(first, first + count))
+        yield from (label for label in labels if isinstance(label, str))
+
+
+def _series(names: set[str], prefix: str, suffix: str) -> set[str]:
+    """Return the names with a number between a prefix and a suffix, if the numbers start at 0, as years and dates do not."""
+    matches = list(
+        filter(None, map(re.compile(rf"{re.escape(prefix)}(\d+){re.escape(suffix)}").fullmatch, names))
+    )
+    return {match[0] for match in matches} if any(int(match[1]) == 0 for match in matches) else set()
+
+
+def _default_parts(names: set[str], pattern: str) -> set[str]:
+    """Return the parts that have default names, and those that match a pattern and are named `0.ENDING` and so on."""
+    firsts = filter(None, map(re.compile(r"0+(\..+)").fullmatch, fnmatch.filter(names, pattern)))
+    endings = {".part", ".parquet", *(first[1] for first in firsts)}
+    return set(filter(_PARTS_OF_OTHERS.fullmatch, names)).union(
+        *(_series(names, "", each) for each in endings)
+    )
+
+
+def _prepare(directory: str, options: Options) -> None:
+    """Create a directory. In an object store, where `makedirs` would create the bucket, check that it exists."""
+    system, inner, *_ = locate(directory, options)
+    # On a server, a user who may write files may be allowed nothing else.
+    with contextlib.suppress(*(() if type(system) is Disk else (PermissionError,))):
+        if not is_object_store(directory):
+            system.makedirs(inner, exist_ok=True)
+            return
+        bucket = inner.partition("/")[0]
+        try:
+            system.info(bucket)
+        except FileNotFoundError:
+            raise FileNotFoundError(
+                f"there is no bucket {bucket!r}: check the name, or create the bucket"
+            ) from None
 
 
 def _writable(path: object) -> str:
@@ -159,11 +199,25 @@ def _listed(system: AbstractFileSystem, directory: str) -> set[str]:
 def _remove(system: AbstractFileSystem, path: str) -> None:
     # A cleanup error must not hide the computation's error. Leftover temporary files are never read.
     with contextlib.suppress(OSError):
-        if type(system) is Disk or not glob.has_magic(path):
-            system.rm(path, recursive=True)
-        else:  # rm() would treat the path as a pattern
+        # rm() would treat the path as a pattern, and would leave versions in S3.
+        if type(system) is not Disk and (glob.has_magic(path) or hasattr(system, "call_s3")):
             for file in system.find(path):
-                system.rm_file(file)
+                _remove_file(system, file)
+        else:
+            system.rm(path, recursive=True)
+
+
+def _remove_file(system: AbstractFileSystem, path: str) -> None:
+    """Remove a draft. In an S3 bucket with versioning, a plain delete would only hide it."""
+    if hasattr(system, "call_s3"):
+        bucket, key, _ = system.split_path(path)
+        request = {"Bucket": bucket, "Key": key, **system.req_kw}
+        # Deleting a version takes a permission of its own, and an object lock forbids it.
+        with contextlib.suppress(OSError):
+            if version := system.call_s3("head_object", **request).get("VersionId"):
+                system.call_s3("delete_object", **request, VersionId=version)
+                return
+    system.rm_file(path)
 
 
 def _rename(draft: str, path: str, options: Options) -> None:
@@ -172,7 +226,7 @@ def _rename(draft: str, path: str, options: Options) -> None:
     # steps directly, because `mv()` also treats names as patterns and lists directories.
     if system.mv.__qualname__ == "AbstractFileSystem.mv":
         system.cp_file(draft, inner)
-        system.rm_file(draft)
+        _remove_file(system, draft)
     elif type(system) is Disk and not system.exists(draft):
         raise FileNotFoundError(
             f"a worker has written {draft}, but it is not there: on a cluster, write to a directory that this machine "
@@ -202,7 +256,7 @@ def draft_text(
             # The last element is not known in advance, so delay each newline until the next element arrives.
             out.write(before)
             out.write(element)
-            before = end
+            before = end[:0] if element[-1:] == end else end
         if last_endline:
             out.write(before)
     return draft

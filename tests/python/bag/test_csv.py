@@ -35,17 +35,41 @@ def test_the_same_rows_are_read(text: str, blocksize: int | None, tmp_path: Path
     assert read(tmp_path, text, blocksize=blocksize) == ROWS
 
 
+@pytest.mark.parametrize("blocksize", [None, 12])
 @pytest.mark.parametrize("delimiter", ",;\t")
 @pytest.mark.parametrize("title", ["Staff\n", "Staff\n\nMay\n", "Staff{}\n{}\n"])
-def test_a_title_is_reported_with_the_lines_to_skip(title: str, delimiter: str, tmp_path: Path) -> None:
-    text, count = title.replace("{}", delimiter) + CLEAN.replace(",", delimiter), title.count("\n")
-    # With another delimiter than the comma, it is also a valid file of one column.
-    is_valid = delimiter != "," and "{}" not in title
-    with (pytest.warns if is_valid else pytest.raises)(
-        UserWarning if is_valid else csv.Error, match=f"if it is a title, set skiprows={count};"
-    ):
-        read(tmp_path, text)
-    assert read(tmp_path, text, skiprows=count) == ROWS
+def test_a_title_is_skipped(title: str, delimiter: str, blocksize: int | None, tmp_path: Path) -> None:
+    text = title.replace("{}", delimiter) + CLEAN.replace(",", delimiter)
+    assert read(tmp_path, text, blocksize=blocksize) == ROWS
+    assert read(tmp_path, text, skiprows=title.count("\n")) == ROWS
+
+
+@pytest.mark.parametrize("title", ["Staff, May\n\n", "Staff\nMay\n\n"])
+def test_a_blank_line_ends_a_title(title: str, tmp_path: Path) -> None:
+    assert read(tmp_path, title + "a,b,c\n" + "x,y,z\n" * 2) == [{"a": "x", "b": "y", "c": "z"}] * 2
+
+
+@pytest.mark.parametrize("blocksize", [None, 64])
+@pytest.mark.parametrize("line", [4, 300])
+@pytest.mark.parametrize("row", ["sofa,1,200,new", "sofa,1,200,"])
+def test_an_extra_cell_is_refused(row: str, line: int, blocksize: int | None, tmp_path: Path) -> None:
+    text = "item,amount,note\n" + "tea,5,\n" * (line - 2) + row + "\ntea,5,\n"
+    with pytest.raises(csv.Error, match=f"4 cells, but there are 3 columns.*restkey=.*line {line} of"):
+        read(tmp_path, text, blocksize=blocksize)
+    assert len(read(tmp_path, text, restkey="rest")) == line
+
+
+def test_skipping_errors_does_not_lose_the_rows_after_an_extra_cell(tmp_path: Path) -> None:
+    (tmp_path / "a.csv").write_text("a,b\n1,2\n1,2\n1,2,3\n1,2\n")
+    with pytest.raises(csv.Error, match="restkey="):
+        bag.read_csv(tmp_path / "a.csv").map(dict).skip_errors(Exception).compute(scheduler="sync")
+
+
+@pytest.mark.parametrize(
+    "text", ['a;"b, c"\nx;"1,5"\n', 'a, "b, c"\nx, "1,5"\n', 'a,"b, c"\nx,"1,5",\n', 'a\t"b, c"\nx\t"1,5"\n']
+)
+def test_quotes_spaces_and_trailing_delimiters_are_not_ambiguous(text: str, tmp_path: Path) -> None:
+    assert read(tmp_path, text) == [{"a": "x", "b, c": "1,5"}]
 
 
 @pytest.mark.parametrize(
@@ -58,7 +82,13 @@ def test_a_title_is_reported_with_the_lines_to_skip(title: str, delimiter: str, 
         ("a,b,b\n1,2,3\n", "2 columns named 'b'"),
         ("a;b|c\n1;2|3\n", "separated by ';' or by "),
         ("Report\nby me\nfor you\nin EUR\nMay\n\na,b\n1,2\n", "skiprows=6"),
-        ("Staff, May\na;b;c\n1;2;3\n", "skiprows=1"),
+        ("Sales, 2026\nitem,city,amount\ntea,Oslo,5\nmilk,Rome,6\n", "skiprows=1"),
+        ("Sales, 2026\nitem,amount\ntea,5\n", "skiprows=1"),
+        ("Sales,2026\n\nitem,amount\ntea,5\n", "skiprows=2"),
+        ("Sales,2026,\nitem,city,amount\ntea,Oslo,5\n", "skiprows=1"),
+        ("amount\n1,200\n3,400\n", "skiprows=1"),
+        ("name\nDoe, John\nRoe, Jane\n", "skiprows=1"),
+        ("a,b\n1,2\n\nx,y,z\n1,2,3\n4,5,6\n", "skiprows=3"),
         ("Staff\na,b\n", "skiprows=1"),
     ],
 )
@@ -74,13 +104,14 @@ def test_a_file_that_would_lose_data_is_refused(text: str, cause: str, tmp_path:
         ('a,b\n1,"' + "x;y;z\n" * 9 + '"\n', {}),
         ("a,b,c\n" + "1,x|y|z|w\n" * 5, {}),
         ("a;b,c\n", {}),
+        ("country,2026\nNorway,n/a\nSweden,5\n", {}),
         ("a|b\nx\ny\n", {}),
         ('a,b\n1,2\n"",""\n,\n3,4\n', {}),
         ('a\nx;y\n""\nz\nw\n', {}),
         ("a\nx;y\nz;w\n", {"delimiter": ","}),
         (",a\n0,x\n1,y\n", {}),
         ("a,b,\n1,2,3\n", {}),
-        ("a,b\n1\n1,2\n3,4\n1,2,3\n", {"restval": "-"}),
+        ("a,b\n1\n1,2\n3,4\n1,2,3\n", {"restval": "-", "restkey": "more"}),
         ("a\n1,2\n3,4\n", {"restkey": "more"}),
         ('a,b\n"12" pizza,1\n2,"two\nlines; ""x"""\n', {}),
         ("1,2\n3,4\n", {"fieldnames": ["a", "b"]}),
@@ -97,19 +128,21 @@ def test_other_files_are_read_as_by_the_csv_module(text: str, settings: Any, tmp
 
 
 @pytest.mark.parametrize(
-    ("text", "settings"),
+    ("text", "settings", "remedy"),
     [
-        ("browser\nA (X11; Linux)\nB (Win; x64)\n", {}),
-        ("a,b|c\n1,x|y\n", {}),
-        ("a,b\n1,2,x\n3,4,y\n5,6\n", {}),
-        ("a\n1;x\n3;y\n", {"delimiter": ";"}),
+        ("browser\nA (X11; Linux)\nB (Win; x64)\n", {}, {"delimiter": ","}),
+        ("a,b|c\n1,x|y\n", {}, {"delimiter": ","}),
+        ("Name;Betrag, EUR\n" + "ann;1,5\n" * 20 + "Ende\n", {}, {"delimiter": ";"}),
+        ("tea;1,50\nmilk;2,25\n", {"fieldnames": ["a", "b"]}, {"delimiter": ";"}),
+        ("a,b\n1,2,x\n3,4,y\n5,6\n", {}, {"restkey": "rest"}),
+        ("a\n1;x\n3;y\n", {"delimiter": ";"}, {"restkey": "rest"}),
     ],
 )
-def test_a_doubtful_file_is_read_as_by_the_csv_module_with_a_warning(
-    text: str, settings: Any, tmp_path: Path
-) -> None:
-    with pytest.warns(UserWarning, match="set delimiter="):
-        assert read(tmp_path, text, **settings) == list(csv.DictReader(text.splitlines(), **settings))
+def test_an_ambiguous_file_needs_an_argument(text: str, settings: Any, remedy: Any, tmp_path: Path) -> None:
+    with pytest.raises(csv.Error, match=rf"line \d.* set {next(iter(remedy))}="):
+        read(tmp_path, text, **settings)
+    expected = list(csv.DictReader(text.splitlines(), **settings, **remedy))
+    assert read(tmp_path, text, **settings, **remedy) == expected
 
 
 def test_without_a_header_the_delimiter_has_to_fit_most_rows(tmp_path: Path) -> None:

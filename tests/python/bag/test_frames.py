@@ -136,12 +136,11 @@ def test_an_assignment_to_an_attribute_changes_its_column(name: str) -> None:
     assert frame.compute(**SYNC)[name].tolist() == [0, 0]
 
 
-def test_an_assignment_that_changes_no_column_is_not_silent() -> None:
+def test_a_new_column_cannot_be_assigned_as_an_attribute() -> None:
     frame = bag.from_sequence(PEOPLE, npartitions=2).to_dataframe()
     with pytest.raises(AttributeError, match="no column 'older'"):
         frame.older = frame.age + 1
-    with pytest.warns(RuntimeWarning, match="no column 'note'"):
-        frame.note = "draft"
+    frame.note = "draft"
     assert frame.note == "draft"
 
 

@@ -5,6 +5,7 @@ The graphs run in this process; on a cluster if the environment variable CHAINS_
 
 from __future__ import annotations
 
+import csv
 import gc
 import json
 import operator
@@ -257,8 +258,10 @@ def test_errors_and_warnings_of_workers_reach_the_caller(engine: graph.Engine, t
         bag.read_json(tmp_path / "a", blocksize=10).groupby(abs).compute(engine=engine)
     assert caught.value.__notes__[0].startswith(f"The last line read was line 51 of {tmp_path / 'a'}.")
     (tmp_path / "b").write_text("Name;Betrag, EUR\n" + "ann;1,5\n" * 20)
-    with pytest.warns(UserWarning, match="set delimiter="):
-        assert bag.read_csv(tmp_path / "b").count().compute(engine=engine) == 20
+    with pytest.raises(csv.Error, match="set delimiter="):
+        bag.read_csv(tmp_path / "b").count().compute(engine=engine)
+    with pytest.warns(UserWarning, match="1 element was skipped"):
+        assert bag.read_json(tmp_path / "a").skip_errors(ValueError).count().compute(engine=engine) == 50
 
 
 def test_output_is_whole_if_tasks_run_twice(tmp_path: Path) -> None:

@@ -61,6 +61,13 @@ def test_to_parquet_gives_all_files_all_fields(tmp_path: Path) -> None:
     ("values", "kind"),
     [
         ([1.7], pa.int64()),
+        (["False"], pa.bool_()),
+        ([300], pa.int8()),
+        (["01/02/2024"], pa.date32()),
+        ([1e6], pa.float16()),
+        ([(1.7,)], pa.struct({"b": pa.int8()})),
+        ([{1.7: 1}], pa.map_(pa.int8(), pa.int8())),
+        ([1.7], pa.dictionary(pa.int8(), pa.int64())),
         ([{"b": [1.7]}], pa.struct({"b": pa.list_(pa.int8())})),
         ([NOON.date(), NOON], None),
         ([NOON, NOON.replace(tzinfo=dt.UTC)], None),

@@ -1,0 +1,91 @@
+"""Casts the columns of a data frame to the types in `meta=`, unless that would change a value."""
+
+from __future__ import annotations
+
+import cmath
+import decimal
+import numbers
+import re
+from typing import Any
+
+# Matches a date of three numbers that does not start with a year of four digits.
+_SHORT_DATE = re.compile(r"(?<![\d:./-])(\d\d?)([./ -])(\d\d?)\2(\d{4}|\d\d)(?![\d:])")
+_MONTHS = 12
+_DAYS = 31
+
+
+def cast_column(values: Any, dtype: Any) -> Any:
+    """Return a pandas Series of objects with another type. Text may be parsed, and floats may be rounded."""
+    import numpy as np
+    import pandas as pd  # type: ignore[import-untyped,unused-ignore]  # optional
+
+    target = pd.api.types.pandas_dtype(dtype)
+    if pd.api.types.is_object_dtype(target):
+        return values
+    inferred = values.infer_objects()
+    has_rounded = inferred.dtype.kind == "f" and pd.api.types.infer_dtype(values) != "floating"
+    if inferred.dtype == target and not has_rounded:
+        return inferred
+    remedy = "convert the values with map() first, or give the column another type in meta="
+    try:
+        with np.errstate(all="ignore"):
+            converted = (values if has_rounded and target.kind not in "mM" else inferred).astype(dtype)
+    except (TypeError, ValueError, OverflowError) as error:
+        error.add_note(f"This is in the column {values.name!r}: {remedy}.")
+        raise
+    rows = zip(
+        values.tolist(), converted.tolist(), values.isna().tolist(), converted.isna().tolist(), strict=True
+    )
+    for old, new, was_missing, is_missing in rows:
+        if target.kind == "M" and isinstance(old, str) and _is_ambiguous(old):
+            raise ValueError(
+                f"in the column {values.name!r}, {old!r} can be read as two dates: parse it with datetime.strptime first"
+            )
+        if was_missing or is_missing:
+            # Text such as "nan" and "NaT" spells a missing value.
+            is_kept = was_missing == is_missing or (isinstance(old, str) and target.kind in "fcmM")
+        else:
+            is_kept = (
+                _is_same_time(old, new, target.kind) if target.kind in "mM" else _is_same(old, new, target)
+            )
+        if not is_kept:
+            raise ValueError(
+                f"in the column {values.name!r}, {old!r} would become {new!r} as {target}: {remedy}"
+            )
+    return converted
+
+
+def _is_ambiguous(date: str) -> bool:
+    """Return whether the day of a date could also be its month or its year."""
+    if not (match := _SHORT_DATE.search(date)):
+        return False
+    first, second, third = map(int, match.group(1, 3, 4))
+    if first <= _MONTHS and second <= _MONTHS and first != second:
+        return True
+    return second <= _MONTHS and 0 < third <= _DAYS and first != third
+
+
+def _is_same(old: Any, new: Any, dtype: Any) -> bool:
+    if dtype.kind in "iu" and isinstance(old, (str, bytes)):
+        return bool(decimal.Decimal(old if isinstance(old, str) else old.decode()) == new)
+    if dtype.kind in "biu":
+        return bool(old == new)
+    if dtype.kind not in "fc":
+        return True
+    if cmath.isinf(new):
+        return "inf" in str(old).lower()
+    if isinstance(old, numbers.Integral):
+        return bool(int(old) == new or (dtype.kind == "f" and dtype.itemsize < 8))
+    return dtype.kind == "c" or not getattr(old, "imag", 0)
+
+
+def _is_same_time(old: Any, new: Any, kind: str) -> bool:
+    import pandas as pd
+
+    # A duration of NumPy counts as a number, too.
+    if isinstance(old, numbers.Real) and getattr(getattr(old, "dtype", None), "kind", "") != "m":
+        return bool(old % 1 == 0)  # a count of the type's unit
+    if kind == "m":
+        return bool(pd.Timedelta(old) == new)
+    before, after = pd.Timestamp(old), pd.Timestamp(new)
+    return bool(before == (after.tz_localize(None) if before.tz is None else after))
