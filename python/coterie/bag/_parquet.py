@@ -207,16 +207,18 @@ def _check_exact(values: Iterable[Any], kind: DataType) -> None:
         _check_exact(itertools.chain.from_iterable(values), kind.value_type)
     elif types.is_integer(kind) or types.is_temporal(kind):
         for value, stored in zip(values, arrow().array(values, kind).to_pylist(), strict=True):
-            if isinstance(value, dt.datetime) and isinstance(stored, dt.datetime):
-                # Subtract instead of comparing. During the hour that repeats when clocks change, times in different
-                # zones never compare equal.
-                is_exact = (value.tzinfo is None) == (stored.tzinfo is None) and not value - stored
-            elif isinstance(value, dt.datetime):
-                is_exact = value.time() == dt.time()
-            else:
-                is_exact = stored is None or value == stored
-            if not is_exact:
+            if not _is_exact(value, stored):
                 raise ValueError(f"as {kind}, {value!r} would become {stored!r}")
+
+
+def _is_exact(value: object, stored: object) -> bool:
+    if isinstance(value, dt.datetime) and isinstance(stored, dt.datetime):
+        # Subtract instead of comparing. During the hour that repeats when clocks change, times in different zones
+        # never compare equal.
+        return (value.tzinfo is None) == (stored.tzinfo is None) and not value - stored
+    if isinstance(value, dt.datetime):
+        return value.time() == dt.time()
+    return stored is None or value == stored
 
 
 def unified(*parts: Iterable[Schema]) -> Schema:
