@@ -6,6 +6,7 @@ import codecs
 import contextlib
 import io
 import itertools
+import math
 import operator
 import os
 import re
@@ -203,15 +204,18 @@ def _part(text: Text, file: IO[bytes]) -> tuple[IO[bytes], str]:
     if text.end is not None:
         if (length := file.seek(0, os.SEEK_END)) < text.end:
             raise OSError(f"{text.shown} has become shorter since the bag was created: create the bag again")
-        start, end = (_next_line(file, at, text) for at in (text.start, length if text.is_last else text.end))
+        stop = length if text.is_last else text.end
+        # Only the part in which a line starts looks for its end. Otherwise each part would search all of a long line.
+        start = _next_line(file, text.start, text, stop)
+        end = _next_line(file, stop, text) if start < stop else start
         file.seek(start)
         file = io.BytesIO(file.read(end - start))
     first, file = peeked(file, _HEAD if text.start == 0 else 0)
     return file, _encoding(text, first)
 
 
-def _next_line(file: IO[bytes], at: int, text: Text) -> int:
-    """Return the offset of the first line that starts at or after `at`."""
+def _next_line(file: IO[bytes], at: int, text: Text, stop: float = math.inf) -> int:
+    """Return the offset of the first line that starts at or after `at`. Give up at some offset from `stop` on."""
     if at == 0:
         return 0
     delimiter = text.line_end
@@ -220,7 +224,8 @@ def _next_line(file: IO[bytes], at: int, text: Text) -> int:
     at = max(0, at - len(delimiter))
     data = b""
     file.seek(at)
-    while more := file.read(_STEP):
+    # The reads grow, because each may be a request to a server.
+    while at < stop and (more := file.read(min(_STEP + len(data), len(FROM_START)))):
         # Keep the end of the previous read, because a delimiter of several bytes may span two reads.
         at += len(more)
         data = data[-len(delimiter) :] + more

@@ -15,7 +15,7 @@ from coterie.bag._tasks import Call, Expression, Part, Piece, Stored, call, join
 #: Computes pieces, keeps them for the rest of the computation, and returns their pickled sizes.
 Measure = Callable[[Sequence[Piece]], list[int]]
 
-# Each partition of the other side loads all of a small side. So a side counts as small up to `_PARTITIONS` times the
+# Each partition of the other side may load all of a small side. So a side counts as small up to `_PARTITIONS` times the
 # size of such a partition, within these bounds in bytes.
 _SMALL = 1 << 18, 1 << 23
 _PARTITIONS = 4
@@ -103,7 +103,7 @@ def _with_matched_keys(
     table: Stored, others: Function, key: Function, part: Part, *, keeps: bool
 ) -> tuple[Part, Part]:
     """Return the pairs of `looked_up`, and a set that holds the matched keys once those pairs have been read."""
-    known = set(map(others, table))
+    known = keys.table_keys(table, others)
     matched = set[object]()
 
     def noted(element: object) -> object:

@@ -9,10 +9,11 @@ from __future__ import annotations
 import functools
 import itertools
 import operator
+import pickle
 import zlib
 from bisect import bisect_right
 from collections import Counter, UserString, defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from datetime import UTC, date, datetime, time, timedelta
 from enum import Enum
 from ipaddress import IPv4Address, IPv6Address
@@ -27,7 +28,7 @@ from coterie.bag._elements import Function, check_pair
 from coterie.bag._known import Lines, merged_words
 from coterie.bag._sorting import ordered
 from coterie.bag._spilling import GROWTH, divided, pickled_size
-from coterie.bag._tasks import Batched, Part, Spill, Stored, here
+from coterie.bag._tasks import Batched, Part, Spill, Stored, dump, here
 
 T = TypeVar("T")
 # A key and its value. The value is an element, a list of elements, or a partial result.
@@ -317,6 +318,9 @@ def whole(values: list[T]) -> list[T]:
 
 # Joins
 
+# Copying the rows of one key takes about as long as loading and indexing this many bytes of a table.
+_COPY_COST = 256
+
 
 def looked_up(table: Stored, others: Function, key: Function, part: Part, *, keeps: bool) -> Iterator[Pair]:
     """Pair each element with the table rows that share its key. With `keeps`, pair an unmatched element with None."""
@@ -326,17 +330,43 @@ def looked_up(table: Stored, others: Function, key: Function, part: Part, *, kee
         rows = paired(_regrouped(sides), keeps_mine=keeps, keeps_others=False)
         yield from _in_order((number, (other, element)) for other, (number, element) in rows)
         return
-    groups = _grouped(keyed(others, table))
-    for name in groups:
-        check(name)
+    # Each partition gets its own rows, because later functions may change them. If the worker has an index, a partition
+    # copies the rows that it needs from there, until loading the whole table is cheaper.
+    index = table.cache.get("index", {})
+    if "index" in table.cache and not index:
+        index = table.cache["index"] = _indexed(table, others)
+    groups = {} if index else _indexed(table, others)
+    room = table.size
     nothing = [None] if keeps else []
+    count = 0
     for element in checked(part):
+        count += 1
         name = key(element)
         partners = groups.get(name)
+        if partners is None and name in index:
+            copy = dump(index[name])
+            partners = groups[name] = pickle.loads(copy)
+            if (room := room - len(copy) - _COPY_COST) < 0:
+                groups = _indexed(table, others) | groups
         if partners is None:
             check(name, is_last_read=True)
         for other in nothing if partners is None else partners:
             yield other, element
+    if count * _COPY_COST < table.size:
+        # Partitions are short beside the table, so the next one builds the index. Each join has its own table.
+        table.cache.setdefault("index", {})
+
+
+def table_keys(table: Stored, key: Function) -> Container[object]:
+    """Return the keys of a table's rows."""
+    return table.cache.get("index") or set(map(key, table))
+
+
+def _indexed(table: Stored, key: Function) -> dict[object, list[object]]:
+    groups = _grouped(keyed(key, table))
+    for name in groups:
+        check(name)
+    return groups
 
 
 # `sided` and `paired` keep their names, because pickles and `explain` have them.

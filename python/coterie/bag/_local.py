@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import functools
 import itertools
+import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, cast
+from typing import Any, ClassVar, cast
 
 from coterie._base.warning import warn_caller
 from coterie.bag import _tasks as tasks
@@ -14,6 +15,32 @@ from coterie.bag._tasks import REASONS, Expression, Held, Piece, Slot, Spill, St
 
 #: A lazy `map` that runs `tasks.work` on workers.
 Map = Callable[[Callable[[Expression], object], list[Expression]], Iterator[Any]]
+
+
+class _Shared(tuple[object, ...]):  # noqa: SLOT001 - a tuple cannot have a slot for `_name`
+    """The arguments that the tasks of one step share.
+
+    A pool gives each task its own copy of them. The copies of a stream in one process still share their `cache`.
+    """
+
+    # The caches of the last step that this process has loaded, by the step's name and the stream's position.
+    _caches: ClassVar[dict[bytes, dict[int, dict[str, Any]]]] = {}
+
+    @functools.cached_property
+    def _name(self) -> bytes:
+        return os.urandom(16)
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return _Shared._loaded, (self._name, tuple(self))
+
+    @staticmethod
+    def _loaded(name: bytes, leaves: tuple[object, ...]) -> tuple[object, ...]:
+        caches = _Shared._caches.get(name, {})
+        _Shared._caches = {name: caches}
+        for position, leaf in enumerate(leaves):
+            if type(leaf) is Stored:
+                leaf.cache = caches.setdefault(position, leaf.cache)
+        return leaves
 
 
 class Run:
@@ -52,7 +79,7 @@ class Run:
     def _values(self, expressions: Iterable[Expression]) -> Iterator[Any]:
         bound = list(map(self._bound, expressions))
         # If several expressions share an argument, replace it with a `Slot` placeholder, so it is pickled only once.
-        shared = tuple(leaf for leaf, _ in tasks.common_leaves(bound))
+        shared = _Shared(leaf for leaf, _ in tasks.common_leaves(bound))
         bound = tasks.replaced(bound, {id(leaf): Slot(index) for index, leaf in enumerate(shared)})
         path = None if self._file is None else self._file.path
         values = self._map(functools.partial(tasks.work, shared, path, self._budget), bound)

@@ -446,11 +446,13 @@ def _stored(
 class Stored:
     """A stream of elements that a task has stored. It can be read any number of times, and piece by piece."""
 
-    __slots__ = ("extents", "file", "skip_calls")
+    __slots__ = ("cache", "extents", "file", "skip_calls")
 
     def __init__(self, file: Spill | str | None, extents: Sequence[Extent]) -> None:
         self.file = file
         self.extents = extents
+        #: What this worker has derived from the elements, such as the index of a join. Pickles leave it out.
+        self.cache: dict[str, Any] = {}
         #: For a persisted partition: the IDs of the `skip_errors` calls that were applied to it.
         self.skip_calls = _NO_CALLS
 

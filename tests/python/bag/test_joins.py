@@ -136,3 +136,34 @@ def test_the_partition_of_a_key_is_the_same_in_every_process() -> None:
 def test_a_missing_time_is_no_key(key: Any) -> None:
     with pytest.raises(ValueError, match="not equal to itself"):
         bag.from_sequence([key, key]).groupby(lambda one: one).compute(scheduler="sync")
+
+
+@pytest.mark.parametrize("how", ["inner", "outer"])
+@pytest.mark.parametrize("scheduler", ["sync", "threads", pytest.param("processes", marks=pytest.mark.slow)])
+def test_a_small_side_is_not_indexed_for_each_partition(scheduler: str, how: Any, tmp_path: Path) -> None:
+    log = tmp_path / "log"
+
+    def key(row: int) -> int:
+        if row == 0:
+            with log.open("a") as file:
+                file.write(".")
+        return row
+
+    joined = bag.range(400, npartitions=200).join(range(0, 9000, 3), int, key, how=how)
+    workers = {} if scheduler == "sync" else {"num_workers": 2}
+    result = joined.compute(scheduler=scheduler, **workers)
+    assert Counter(result) == pairs(list(range(400)), list(range(0, 9000, 3)), how)
+    assert len(log.read_text()) < 20
+
+
+def test_each_partition_may_change_the_rows_of_a_small_side() -> None:
+    def visit(row: dict[str, int], _: int) -> int:
+        row["visits"] += 1
+        return row["visits"]
+
+    rows = [{"id": n, "visits": 0} for n in range(1000)]
+    # The short partitions copy single rows. The long one starts to, and then loads all of them.
+    counts = [3, 3, 1000, 3]
+    numbers = bag.concat([bag.from_sequence([*range(count)] * 2, npartitions=1) for count in counts])
+    visits = numbers.join(rows, int, "id").starmap(visit).compute(scheduler="sync")
+    assert visits == [visit for count in counts for visit in [1] * count + [2] * count]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import operator
 import pickle
 import tracemalloc
@@ -17,7 +18,7 @@ import dask
 import pytest
 
 from coterie import bag
-from coterie.bag import _keys, _plans, _tasks
+from coterie.bag import _files, _keys, _plans, _tasks
 
 SYNC: Any = {"scheduler": "sync"}
 
@@ -131,3 +132,31 @@ def test_the_shuffle_of_delayed_partitions_can_move_to_another_process() -> None
     # The original, and its temporary file, are gone when the copy is used.
     copy = pickle.loads(cloudpickle.dumps(dask.get(dict(first.dask), shuffle)))
     assert copy.compute(0, **SYNC) + copy.compute(1, **SYNC) == sorted([*range(3000)] * 2)
+
+
+def test_the_blocks_of_a_long_line_do_not_each_read_all_of_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sizes = []
+
+    class Counted(io.BytesIO):
+        def read(self, size: int | None = -1) -> bytes:
+            sizes.append(len(data := super().read(size)))
+            return data
+
+    lines = ["first\n", "x" * 4_000_000 + "\n", "last"]
+    path = tmp_path / "long.txt"
+    path.write_bytes("".join(lines).encode())
+    blocks = bag.read_text(path, blocksize=100_000)
+    monkeypatch.setattr(_files, "opened", lambda *_: Counted(path.read_bytes()))
+    assert blocks.compute(**SYNC) == lines
+    assert 4_000_000 < sum(sizes) < 5 * 4_000_000
+
+
+@pytest.mark.parametrize("delimiter", [None, "\r\n", "ab"])
+def test_blocks_of_any_size_give_the_same_lines(delimiter: str | None, tmp_path: Path) -> None:
+    path = tmp_path / "lines.txt"
+    path.write_bytes(b"\nab\r\ncaab\r\r\n\nlong line\rab\r")
+    wanted = bag.read_text(path, linedelimiter=delimiter).compute(**SYNC)
+    for size in range(1, 12):
+        assert bag.read_text(path, blocksize=size, linedelimiter=delimiter).compute(**SYNC) == wanted
