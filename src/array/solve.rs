@@ -38,6 +38,9 @@ use super::ufunc::ElementLoop;
 use super::view::Axis;
 use super::workers::{watched, with_deep_stack};
 
+/// The most chunks that one pass may read. The dry run keeps a record of each.
+const MAX_CHUNKS: usize = 20_000_000;
+
 /// Computes expressions together, so that shared inputs are read only once.
 pub fn compute(roots: &[Expression], settings: SolveSettings<'_>) -> Result<Vec<Block>> {
     with_plan(roots, settings, |plan, settings| {
@@ -252,6 +255,13 @@ impl<'a> Solver<'a> {
             reduced[longest] = jobs.iter().all(|job| reduces(job, longest));
         }
         let cuts = clipped(self.cuts(&piece, &inputs, &reduced), &self.region_of_pass(&jobs[0]));
+        let tasks = box_count(&cuts);
+        if tasks > MAX_CHUNKS && piece.sites.iter().any(|site| site.node.as_call().has_chunks()) {
+            return Err(ComputeError::OutOfMemory(format!(
+                "this computation needs {tasks} chunks of one array, but the limit is {MAX_CHUNKS}: chunks= is \
+                 the length of each chunk, not their number; choose longer chunks, or select a part of the array"
+            )));
+        }
         let mut sinks = Vec::new();
         let mut results = Vec::new();
         for job in jobs {

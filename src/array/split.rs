@@ -13,43 +13,73 @@ use std::sync::Arc;
 
 use super::boxes::{Bounds, Cuts, box_count, lengths};
 use super::error::{FunctionFailure, Result};
-use super::expression::{AxisSpan, BlockFunction, Call, Expression, ExpressionNode, FinishedResults, Op};
+use super::expression::{
+    AxisSpan, BlockFunction, Call, Expression, ExpressionNode, FinishedResults, Op, axis_groups,
+};
 use super::fold::Fold;
-use super::grid::{Grids, ends, grid, refined};
+use super::grid::{Grids, ends, grid, largest, refined};
 use super::memory::Block;
 use super::rewrite;
 
 /// The target number of elements in a block. Not every shape allows exactly this size.
 const BLOCK: usize = 1 << 19;
+/// An axis with more elements than this is a long signal.
+const LONG: usize = 4 * BLOCK;
 
 /// Computes the expression of one block. The solver passes itself, so a computation contains smaller ones.
 pub(super) type Evaluator = fn(Expression) -> Result<Block>;
 
 /// Replaces large operations with functions on blocks. This applies to reshapes and running sums of more than `room`
-/// bytes, and to large reshapes, running sums and reductions of chunked arrays. The roots are not replaced, because
-/// their results are needed in memory.
+/// bytes, to large reshapes, running sums and reductions of chunked arrays, and to long signals that are cut into
+/// frames. The roots are not replaced, because their results are needed in memory.
 pub(super) fn split(roots: &[Expression], room: usize, evaluate: Evaluator) -> Vec<Expression> {
+    let order = rewrite::order(roots);
+    let results: BTreeSet<_> = roots.iter().map(Arc::as_ptr).collect();
+    let framing = framing_steps(&order, &results);
     let mut grids = Grids::default();
     let done = FinishedResults::new();
-    let mut is_large = |node: &Expression| match &node.op {
-        Op::Reshape | Op::Scan(..) if node.bytes() > room => true,
-        Op::Reshape | Op::Scan(..) => node.size() > 2 * BLOCK && grids.of(&node.inputs, &done).is_some(),
+    // `new` has the rewritten inputs, which may have gained chunks.
+    let mut is_large = |node: &Expression, new: &Expression| match &node.op {
+        _ if results.contains(&Arc::as_ptr(node)) => false,
+        Op::Reshape | Op::Scan(..) if node.bytes() > room || framing.contains(&Arc::as_ptr(node)) => true,
+        Op::Reshape | Op::Scan(..) => node.size() > 2 * BLOCK && grids.of(&new.inputs, &done).is_some(),
         Op::Fold(..) => node.size() > 2 * BLOCK,
         _ => false,
     };
-    let order = rewrite::order(roots);
-    if !order.iter().any(&mut is_large) {
+    if !order.iter().any(|node| is_large(node, node)) {
         return roots.to_vec();
     }
-    let results: BTreeSet<_> = roots.iter().map(Arc::as_ptr).collect();
-    let mut is_split = |node: &Expression| is_large(node) && !results.contains(&Arc::as_ptr(node));
     rewrite::rewritten(roots, &order, |node, new| match &new.op {
-        _ if !is_split(node) => None,
+        _ if !is_large(node, new) => None,
         Op::Reshape => reshape(new, evaluate),
         Op::Fold(fold, reduced) => reduction(new, *fold, reduced, evaluate),
         Op::Scan(fold, axis) => scan(new, *fold, *axis, evaluate),
         _ => None,
     })
+}
+
+/// Returns the operations that cut a long signal into frames, and the reshapes and running sums that lead to the signal.
+fn framing_steps(
+    order: &[Expression],
+    results: &BTreeSet<*const ExpressionNode>,
+) -> BTreeSet<*const ExpressionNode> {
+    let is_long = |node: &Expression| node.shape.iter().any(|length| *length > LONG);
+    let cuts_frames = |node: &&Expression| match &node.op {
+        _ if results.contains(&Arc::as_ptr(node)) => false,
+        Op::Reshape => is_long(&node.inputs[0]),
+        Op::Call(call) => call.function.is_view() && is_long(&node.inputs[0]),
+        _ => false,
+    };
+    let frames: Vec<_> = order.iter().filter(cuts_frames).cloned().collect();
+    // A function of whole arrays needs its inputs in memory anyway.
+    let is_whole =
+        |node: &Expression| matches!(&node.op, Op::Call(call) if call.is_whole() && !call.function.is_view());
+    let is_step = |node: &&Expression| match node.op {
+        Op::Reshape => !is_whole(&node.inputs[0]) && (is_long(node) || is_long(&node.inputs[0])),
+        Op::Scan(_, axis) => node.shape[axis] > LONG,
+        _ => false,
+    };
+    rewrite::order_without(&frames, is_whole).iter().filter(is_step).map(Arc::as_ptr).collect()
 }
 
 /// Wraps `node` in a block function whose blocks follow the node's chunk boundaries. Each block is then
@@ -154,21 +184,30 @@ fn ranges(cuts: &[usize]) -> Vec<Range<usize>> {
     cuts.windows(2).map(|pair| pair[0]..pair[1]).collect()
 }
 
-/// Splits a reshape into blocks along the first axis of each shape. The cuts are chosen so that each input
-/// block holds the same elements as one output block.
+/// Splits a reshape into blocks along the first axis of each shape. If those are still long, as the channels of a
+/// signal are, it also cuts later axes. Each input block holds the same elements as one output block.
 fn reshape(node: &Expression, evaluate: Evaluator) -> Option<Expression> {
     let below = &node.inputs[0];
-    let first = |shape: &[usize]| shape.iter().position(|length| *length > 1);
-    let from = first(&below.shape)?;
-    let to = first(&node.shape)?;
-    let row = node.size() / below.shape[from];
-    let new_row = node.size() / node.shape[to];
-    // Each cut must fall on a row boundary in both shapes.
-    let old = cuts(below, from, BLOCK.div_ceil(row), new_row / common_divisor(row, new_row));
-    let new = along(node, to, old.iter().map(|cut| cut * row / new_row).collect());
-    let inputs = vec![input(below, from, to, ranges(&old))];
+    let mut spans = vec![AxisSpan::All; below.shape.len()];
+    let mut new = ends(&node.shape);
+    for (mut old_axes, mut new_axes) in axis_groups(&below.shape, &node.shape) {
+        let size: usize = below.shape[old_axes.clone()].iter().product();
+        let from = old_axes.find(|axis| below.shape[*axis] > 1);
+        let Some((from, to)) = from.zip(new_axes.find(|axis| node.shape[*axis] > 1)) else { continue };
+        let row = size / below.shape[from];
+        let new_row = size / node.shape[to];
+        let length = BLOCK.div_ceil(largest(&new) / below.shape[from]);
+        // Each cut must fall on a row boundary in both shapes.
+        let old = cuts(below, from, length, new_row / common_divisor(row, new_row));
+        new[to] = old.iter().map(|cut| cut * row / new_row).collect();
+        spans[from] = AxisSpan::Ranges(to, ranges(&old).into());
+        if largest(&new) <= LONG {
+            break;
+        }
+    }
+    let inputs = vec![(Arc::clone(below), spans)];
     let reshaped = |shape, inputs: &[Expression]| Some(ExpressionNode::reshape(&inputs[0], shape));
-    (old.len() > 2).then(|| blockwise("reshape", evaluate, node, new, inputs, reshaped))
+    (box_count(&new) > 1).then(|| blockwise("reshape", evaluate, node, new, inputs, reshaped))
 }
 
 /// Reduces each chunk separately, if each chunk covers the full length of the reduced axes.
@@ -201,7 +240,7 @@ fn scan(node: &Expression, fold: Fold, axis: usize, evaluate: Evaluator) -> Opti
     if let Some(cuts) = block_grid(below).filter(|cuts| cuts[axis].len() == 2) {
         return Some(blockwise("running sums", evaluate, node, cuts, same_blocks(below), sums_of));
     }
-    if let Some(other) = (0..axis).find(|other| node.shape[*other] > 1) {
+    if let Some(other) = (0..axis).find(|other| node.shape[*other] > 1 && node.shape[axis] <= LONG) {
         let cuts = cuts(below, other, BLOCK.div_ceil(node.size() / node.shape[other]), 1);
         let inputs = vec![input(below, other, other, ranges(&cuts))];
         return Some(blockwise("running sums", evaluate, node, along(node, other, cuts), inputs, sums_of));

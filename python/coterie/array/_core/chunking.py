@@ -19,6 +19,17 @@ from coterie.array._core.types import Chunks, DType, Shape
 TARGET = 128 << 20
 # As in Dask, a chunk of an indexing result may exceed the source's mean chunk length by up to this factor.
 TOLERANCE = 1.25
+# The most chunks along one axis. An array lists their lengths, and most operations copy the list several times.
+MAX_CHUNKS = 20_000_000
+
+
+def check_count(count: int) -> None:
+    """Refuse too many chunks along an axis. Call this before listing them."""
+    if count > MAX_CHUNKS:
+        raise ValueError(
+            f"an axis would have {count:,} chunks, but the limit is {MAX_CHUNKS:,}: chunks= is the length of each "
+            "chunk, not their number; choose longer chunks, such as chunks='auto', or rechunk the input"
+        )
 
 
 def auto_size() -> int:
@@ -32,6 +43,7 @@ def uniform(length: int, size: int) -> tuple[int, ...]:
         return (0,)
     if size < 1:
         raise ValueError(f"a chunk must have at least one element, not {size}")
+    check_count(-(-length // size))
     return (size,) * (length // size) + ((length % size,) if length % size else ())
 
 

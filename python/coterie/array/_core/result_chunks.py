@@ -5,11 +5,12 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Iterator, Sequence
+from typing import Any
 
 import numpy as np
 
-from coterie.array._core.chunking import TOLERANCE, cuts, uniform
-from coterie.array._core.types import Chunks, Shape
+from coterie.array._core.chunking import TOLERANCE, check_count, cuts, uniform
+from coterie.array._core.types import Chunks, NDArray, Shape
 
 
 def between(bounds: Sequence[int]) -> tuple[int, ...]:
@@ -20,6 +21,7 @@ def between(bounds: Sequence[int]) -> tuple[int, ...]:
 def _even(length: int, count: int) -> list[int]:
     """Divide a length into `count` nearly equal parts that are not empty, the shorter ones first."""
     count = max(min(count, length), 1)
+    check_count(count)
     size, longer = divmod(length, count)
     return [size] * (count - longer) + [size + 1] * longer
 
@@ -36,7 +38,7 @@ def reshaped(chunks: Chunks, shape: Sequence[int], merges: bool = True) -> Chunk
     if 0 in shape or all(len(parts) == 1 for parts in chunks):
         return tuple((length,) for length in shape)
     lost = 0 if merges else len(chunks) - len(shape)
-    old = [(1,) * sum(parts) if axis < lost else parts for axis, parts in enumerate(chunks)]
+    old = [uniform(sum(parts), 1) if axis < lost else parts for axis, parts in enumerate(chunks)]
     new = list(shape)
     result: list[Shape] = []
     while new:
@@ -55,11 +57,11 @@ def reshaped(chunks: Chunks, shape: Sequence[int], merges: bool = True) -> Chunk
             else:
                 lengths.insert(0, new.pop())
         are_rows = all(len(parts) == sum(parts) for parts in (*old, *sources[:-1]))
-        flat = (
-            sources[-1] * math.prod(map(len, sources[:-1]))
-            if are_rows or not sources[1:]
-            else _merged(sources)
-        )
+        if are_rows or not sources[1:]:
+            check_count(math.prod(map(len, sources)))
+            flat = sources[-1] * math.prod(map(len, sources[:-1]))
+        else:
+            flat = _merged(sources)
         result[:0] = _split(flat, lengths) if lengths[1:] else [flat]
     return tuple(result)
 
@@ -69,8 +71,10 @@ def _merged(chunks: list[Shape]) -> Shape:
     first, *others = chunks
     # The other axes become whole, so divide the first one as often as they were divided.
     times = math.prod(map(len, others))
+    check_count(math.prod(map(sum, chunks)) // (2 * _size(chunks)))  # a lower bound, known before any work
     rows = tuple(piece for length in first for piece in _pieces(length, max(length / times, 1)))
     boxes = _bounded([rows, *((sum(parts),) for parts in others)], _size(chunks))
+    check_count(math.prod(map(len, boxes)))
     return tuple(map(math.prod, itertools.product(*boxes)))
 
 
@@ -121,18 +125,28 @@ def repeated(chunks: Shape, times: int) -> Shape:
     """Return the chunks of an axis whose elements are repeated: each is cut into ``times - 1`` parts first."""
     if times < 2:
         return chunks if times else (0,)
+    check_count(sum(min(times - 1, length) for length in chunks))
     spans = itertools.pairwise(cuts(chunks))
     # With more parts than elements, each element is a part.
     bounds = (np.linspace(start, end, min(times, end - start + 1)).round() for start, end in spans)
     return between([int(bound) * times for several in bounds for bound in several])
 
 
+def border_indices(length: int, before: int, after: int, mode: Any) -> tuple[NDArray, NDArray]:
+    """Return the indices of the elements that `pad` repeats before and after an axis."""
+    # Let NumPy pad the indices, but leave out those in the middle, which no border reaches.
+    reach = min(max(before, after) + 1, length)
+    ends = np.r_[:reach, max(reach, length - reach) : length]
+    indices = np.pad(ends, (before, after), mode)
+    return indices[:before], indices[len(indices) - after :]
+
+
 def padded(chunks: Shape, before: int, after: int, mode: object) -> Shape:
     """Return the chunks of an axis that `pad` extends."""
     if mode in ("reflect", "symmetric", "wrap") and 0 < max(before, after) <= sum(chunks):
         # A border has the chunks of the elements that it repeats.
-        sources = np.pad(np.repeat(np.arange(len(chunks)), chunks), (before, after), mode)
-        borders = sources[:before], sources[len(sources) - after :]
+        indices = border_indices(sum(chunks), before, after, mode)
+        borders = (np.searchsorted(cuts(chunks), one, "right") for one in indices)
         first, last = (
             between([0, *(np.flatnonzero(np.diff(one)) + 1).tolist(), len(one)]) for one in borders
         )

@@ -71,9 +71,8 @@ def pad(array: ArrayLike, pad_width: Any, mode: Any = "constant", **kwargs: Any)
                 length = np.broadcast_to(np.asarray(kwargs.get("stat_length")), (array.ndim, 2))[axis][side]
                 border = _summary(padded, axis, width, mode, length, side)
             else:
-                # Let NumPy pad the indices: they show which elements the border repeats.
-                indices = np.pad(np.arange(padded.shape[axis]), (before, after), mode)
-                border = padded[key_along(axis, indices[:width] if side == 0 else indices[-width:])]
+                indices = result_chunks.border_indices(padded.shape[axis], before, after, mode)
+                border = padded[key_along(axis, indices[side])]
             parts = [border, *parts] if side == 0 else [*parts, border]
         padded = concatenate(parts, axis) if len(parts) > 1 else padded
     return with_chunks(padded, padded_chunks)

@@ -526,6 +526,7 @@ def concatenate(
     if first.ndim == 0:
         raise ValueError("zero-dimensional arrays cannot be concatenated")
     axis = axis_of(axis, first.ndim)
+    chunking.check_count(sum(len(array.chunks[axis]) for array in arrays if array.ndim == first.ndim))
     if len({(array.ndim, *array.shape[:axis], *array.shape[axis + 1 :]) for array in arrays}) > 1:
         raise ValueError(
             f"arrays can have different lengths only along axis {axis}, but these differ elsewhere: {[one.shape for one in arrays]}"
@@ -766,6 +767,7 @@ def tile(A: ArrayLike, reps: ShapeLike) -> Array:  # noqa: N803 - NumPy's own na
     tiled = tiled[(None,) * (len(times) - tiled.ndim)]
     times = [1] * (tiled.ndim - len(times)) + times
     for axis, one in enumerate(times):
+        chunking.check_count(len(tiled.chunks[axis]) * one)
         tiled = concatenate([tiled] * one, axis) if one else tiled[key_along(axis, slice(0, 0))]
     return tiled
 
