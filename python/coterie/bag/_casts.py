@@ -33,11 +33,12 @@ def cast_column(values: Any, dtype: Any) -> Any:
     except (TypeError, ValueError, OverflowError) as error:
         error.add_note(f"This is in the column {values.name!r}: {remedy}.")
         raise
+    is_date = target.kind == "M" or isinstance(target, pd.PeriodDtype)
     rows = zip(
         values.tolist(), converted.tolist(), values.isna().tolist(), converted.isna().tolist(), strict=True
     )
     for old, new, was_missing, is_missing in rows:
-        if target.kind == "M" and isinstance(old, str) and _is_ambiguous(old):
+        if is_date and isinstance(old, str) and _is_ambiguous(old):
             raise ValueError(
                 f"in the column {values.name!r}, {old!r} can be read as two dates: parse it with datetime.strptime first"
             )

@@ -32,6 +32,7 @@ def cast(values, dtype):
         ([1e300], "float32"),
         (["01/02/2024"], "datetime64[ns]"),
         (["13.02.2024", "1.2.2024 10:00"], "datetime64[ns]"),
+        (["01/02/2024"], "period[D]"),
         (["24/01/31"], "datetime64[ns]"),
         ([pd.Timestamp("2024-01-02 10:00:00.5")], "datetime64[s]"),
         ([dt.timedelta(seconds=1.5)], "timedelta64[s]"),
