@@ -63,7 +63,9 @@ fn framing_steps(
     order: &[Expression],
     results: &BTreeSet<*const ExpressionNode>,
 ) -> BTreeSet<*const ExpressionNode> {
-    let is_long = |node: &Expression| node.shape.iter().any(|length| *length > LONG);
+    // A smaller signal is faster to compute as a whole, and takes little more memory than the threads' blocks.
+    let is_long =
+        |node: &Expression| node.size() > 4 * LONG && node.shape.iter().any(|length| *length > LONG);
     let cuts_frames = |node: &&Expression| match &node.op {
         _ if results.contains(&Arc::as_ptr(node)) => false,
         Op::Reshape => is_long(&node.inputs[0]),
@@ -76,7 +78,7 @@ fn framing_steps(
         |node: &Expression| matches!(&node.op, Op::Call(call) if call.is_whole() && !call.function.is_view());
     let is_step = |node: &&Expression| match node.op {
         Op::Reshape => !is_whole(&node.inputs[0]) && (is_long(node) || is_long(&node.inputs[0])),
-        Op::Scan(_, axis) => node.shape[axis] > LONG,
+        Op::Scan(_, axis) => is_long(node) && node.shape[axis] > LONG,
         _ => false,
     };
     rewrite::order_without(&frames, is_whole).iter().filter(is_step).map(Arc::as_ptr).collect()

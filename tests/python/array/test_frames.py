@@ -38,7 +38,7 @@ def test_the_plan_needs_little_memory_for_a_long_signal(step: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("step", STEPS)
 def test_frames_have_the_elements_that_numpy_gives(step: str) -> None:
-    actual, wanted = (peaks(xp, step, 2100 * FRAME) for xp in (da, np))
+    actual, wanted = (peaks(xp, step, 8200 * FRAME) for xp in (da, np))
     np.testing.assert_array_equal(actual.compute(), wanted)
 
 
