@@ -10,7 +10,7 @@ import functools
 import importlib.util
 from collections.abc import Callable
 from types import ModuleType
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 from xarray.namedarray.parallelcompat import ChunkManagerEntrypoint
@@ -20,17 +20,14 @@ from coterie._base.borrowed import xarray as borrowed_xarray
 from coterie._base.warning import warn_caller
 from coterie.array import core
 from coterie.array._core import calls, chunking, memory
-from coterie.array._core.threads import inside
+from coterie.array._core.base import state_of
 from coterie.array._core.types import AxisLike, Chunks, ChunksLike, DTypeLike, NDArray
-from coterie.array._core.unresolved import AwaitsLengths, promise
 from coterie.array._interop import xarray_hooks
 from coterie.array._io import locations, storing
 from coterie.array._routines import scans
 from coterie.array._routines.products import one_thread
 from coterie.array._runtime import foreign
 from coterie.array.reductions import cumreduction
-
-_T = TypeVar("_T")
 
 
 class _Functions(ModuleType):
@@ -60,34 +57,27 @@ class _Functions(ModuleType):
         return da.isnan(x).astype(dtype)
 
 
-def _for_xarray(build: Callable[..., _T]) -> Callable[..., _T]:
-    """Return a function whose arrays do not warn if a block is converted to the declared dtype without loss."""
+def _date_field(access: Callable[..., NDArray], dates: da.Array, name: str, **settings: Any) -> da.Array:
+    """Return a field of xarray's `.dt`. xarray declares integers, but the values are floats if a date is missing.
 
-    def call(*args: object, **settings: object) -> _T:
-        with inside(serves_xarray=True):
-            return build(*args, **settings)
-
-    return call
-
-
-def _map_blocks(*args: object, **settings: object) -> da.Array:
-    return _for_xarray(da.map_blocks)(*args, **settings)
-
-
-def _date_field(access: Callable[..., object], dates: da.Array, name: str, **settings: Any) -> da.Array:
-    """Return a field of xarray's `.dt`. xarray declares integers, but the values are floats if a date is missing."""
+    Dates in memory are checked at once. Checking others would compute them, so a missing one raises an error later.
+    """
     if name == "isocalendar":
         settings["chunks"] = (3,), *dates.chunks  # xarray assumes that every chunk is as long as the longest
-    promised = _map_blocks(access, dates, name, **settings)
-    if promised.dtype.kind != "i":
-        return promised
+    if dates.dtype.kind not in "mM" or np.dtype(settings.get("dtype")).kind != "i":
+        return da.map_blocks(access, dates, name, **settings)
+    if (node := state_of(dates).node) is not None and node.is_memory and np.isnat(dates).any():
+        return da.map_blocks(access, dates, name, **{**settings, "dtype": float})
 
-    def field(values: list[NDArray]) -> da.Array:
-        known = da.from_array(np.asarray(values[0]), dates.chunks)
-        dtype = float if np.isnat(known).any() else promised.dtype
-        return _map_blocks(access, known, name, **{**settings, "dtype": dtype})
+    def field(block: NDArray) -> NDArray:
+        if np.isnat(block).any():
+            raise ValueError(
+                f"a date is missing (NaT), but .dt.{name} of a lazy variable holds integers; "
+                f"use dates.compute().dt.{name}, which gives nan there"
+            )
+        return access(block, name)
 
-    return promise(AwaitsLengths(field, [], {}, values=[dates]), promised.chunks, promised.dtype)
+    return da.map_blocks(field, dates, **settings)
 
 
 def _fitted(fit_line: Callable[..., object], lines: NDArray, terms: NDArray, rcond: float | None) -> NDArray:
@@ -142,7 +132,7 @@ class ChunkManager(ChunkManagerEntrypoint[Any]):
     compute = _converting(da.compute)
     persist = _converting(da.persist)
     apply_gufunc = _converting(da.apply_gufunc)
-    blockwise = _converting(_for_xarray(da.blockwise))
+    blockwise = _converting(da.blockwise)
     unify_chunks = _converting(core.unify_chunks)
 
     def __init__(self) -> None:
@@ -173,7 +163,7 @@ class ChunkManager(ChunkManagerEntrypoint[Any]):
     def map_blocks(self, func: Callable[..., object], *args: Any, **settings: Any) -> da.Array:
         if getattr(func, "__name__", None) == borrowed_xarray.DATE_FIELD:
             return _date_field(func, *args, **settings)
-        return _map_blocks(func, *args, **settings)
+        return da.map_blocks(func, *args, **settings)
 
     def shuffle(self, x: da.Array, indexer: list[list[int]], axis: int, chunks: Any) -> da.Array:
         return da.shuffle(x, indexer, axis, chunks or "auto")

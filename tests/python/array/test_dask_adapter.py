@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import sys
-import warnings
 
 import dask.array
 import numpy as np
 import pytest
-import xarray as xr
-from xarray.namedarray.parallelcompat import guess_chunkmanager
 
 import coterie.array as da
 from support.programs import output_of, read_program
@@ -58,20 +55,3 @@ def test_a_pure_dask_call_still_ignores_unknown_arguments(scheduler, name) -> No
 )
 def test_a_missing_target_of_a_patch_gives_a_warning_and_the_result(path) -> None:
     assert f"lacks {path}" in output_of("-c", read_program(__file__, "hide_private_function.py"), path)
-
-
-def test_inside_xarray_only_a_lossy_conversion_warns() -> None:
-    def apply(function, dtype):
-        manager = guess_chunkmanager("coterie")
-        # In a free-threaded build, `pytest.warns` does not see the warnings of the engine's threads.
-        scheduler = "synchronous" if getattr(sys.flags, "context_aware_warnings", False) else None
-        mapped = manager.map_blocks(function, days.dt.day.data, dtype=dtype)
-        return mapped.compute(scheduler=scheduler).tolist()
-
-    days = xr.DataArray(da.from_array(np.array(["2020-01-01", "2020-01-02"], "M8[ns]"), 1))
-    with warnings.catch_warnings(action="error"):
-        assert days.dt.year.values.tolist() == [2020, 2020]
-        assert days.dt.isocalendar().week.values.tolist() == [1, 1]
-        assert apply(np.float32, float) == apply(np.float64, np.float32) == [1, 2]
-    with pytest.warns(RuntimeWarning, match="float32 was declared"):
-        apply(lambda block: block / 3, np.float32)

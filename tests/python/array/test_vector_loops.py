@@ -115,7 +115,7 @@ def test_replacing_special_values_is_fused(settings):
 
 def test_floating_point_errors_stay_silent():
     x = da.asarray([-2.0, 0.0, 1e300])
-    with np.errstate(all="raise"), warnings.catch_warnings(action="error"):
+    with warnings.catch_warnings(action="error"):
         sines, powers, quotients = da.compute(da.arcsin(x), x**2.2, da.arange(3) // 0)
         assert np.add(1.0, 1.0) == 2  # NumPy does not take the errors for its own
     np.testing.assert_array_equal(

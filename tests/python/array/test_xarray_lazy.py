@@ -6,7 +6,6 @@ import copy
 import importlib.util
 import pickle
 import tracemalloc
-import warnings
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -292,10 +291,7 @@ def test_linear_algebra_falls_back_to_numpy_for_unsupported_arguments() -> None:
         np.linalg.inv(a)
 
 
-def test_errstate_has_no_effect_on_operators() -> None:
-    with np.errstate(all="raise"), warnings.catch_warnings(action="error"):
-        assert np.isinf((da.ones(2) / 0).compute()).all()
-
+def test_a_function_may_set_its_own_errstate() -> None:
     def divide(block: Any) -> Any:
         with np.errstate(all="raise"):
             return block / 0

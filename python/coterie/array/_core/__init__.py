@@ -5,7 +5,6 @@ It imports no other part of the package.
 Terms
 -----
 - To *admit* another library's lazy or stored array is to convert it to one of ours; see `_runtime.foreign`.
-- A *misfit* is a block from a user's function whose shape differs from the declared chunks; see `misfits`.
 - A *promise* is an array that the array engine cannot represent yet, as when its lengths are unknown; see `unresolved`.
 
 `src/array/lib.rs` defines box, chunk, pass and tile.

@@ -93,7 +93,6 @@ def assign(array: BaseArray, other: BaseArray) -> None:
     # one, and a reduction would read the old windows.
     state.token = None
     state.windows = None
-    state.is_mapped = False
 
 
 def is_same(one: BaseArray, other: BaseArray) -> bool:

@@ -10,14 +10,14 @@ from itertools import chain, pairwise
 import numpy as np
 
 from coterie._coterie import ArrayBlock, ArrayNode
-from coterie.array._core import chunking
+from coterie.array._core import chunking, floating
 from coterie.array._core.base import Array, from_node, known_shape, state_of, with_chunks
 from coterie.array._core.expressions import Block, BlockFunction, Call, Opaque, Region, View, last_operation
 from coterie.array._core.masks import is_masked, refuse_mask
 from coterie.array._core.nested import Nested
 from coterie.array._core.threads import this_thread
-from coterie.array._core.types import Chunks, DType, DTypeLike, Function, NDArray, Span
-from coterie.array._core.validation import check_plain, check_unmasked, declared
+from coterie.array._core.types import Chunks, DType, DTypeLike, Function, NDArray, Shape, Span
+from coterie.array._core.validation import check_plain, check_unmasked, exact, fitting
 from coterie.exceptions import InternalError
 
 #: Computes one block of a result from the block's index, its region, and the input blocks.
@@ -59,19 +59,28 @@ def check_width(dtype: DType, name: str) -> None:
         raise TypeError(f"{name} needs the width of its text; say dtype='{dtype.kind}20', for example")
 
 
-def joined(blocks: NDArray, dtype: DType, name: str) -> tuple[NDArray, Chunks | int]:
-    """Join a grid of blocks whose lengths were not known in advance; return the elements and their chunks."""
+def joined(
+    blocks: NDArray, dtype: DType, name: str, declared: Sequence[Shape] = ()
+) -> tuple[NDArray, Chunks | int]:
+    """Join a grid of blocks whose lengths were not known in advance; return the elements and their chunks.
+
+    The blocks must have those lengths of the `declared` chunks that are known.
+    """
     for index in np.ndindex(blocks.shape):
         check_plain(blocks[index], f"the result of {name}", may_drop_unit=True)
         check_unmasked(blocks[index], dtype, name)
-        blocks[index] = np.asarray(blocks[index])
+        blocks[index] = block = np.asarray(blocks[index])
+        if block.ndim == len(declared) > 0:
+            lengths = (parts[at] for parts, at in zip(declared, index, strict=True))
+            pairs = zip(lengths, block.shape, strict=True)
+            fitting(block, tuple(actual if math.isnan(length) else length for length, actual in pairs), name)
     # An empty block often has the default dtype, which must not widen the others.
     first = next((one for one in blocks.flat if one.size), blocks.flat[0])
     for index in np.ndindex(blocks.shape):
         blocks[index] = blocks[index] if blocks[index].size else np.empty(blocks[index].shape, first.dtype)
     elements: NDArray = np.block(blocks.tolist())
     is_fixed = not dtype.hasobject and not is_open(dtype)
-    elements = declared(elements, dtype, name) if is_fixed else elements.astype(dtype, copy=False)
+    elements = exact(elements, dtype, name) if is_fixed else elements.astype(dtype, copy=False)
     if any(block.ndim != blocks.ndim for block in blocks.flat):
         return elements, -1
     edges = (np.moveaxis(blocks, axis, -1)[(0,) * (blocks.ndim - 1)] for axis in range(blocks.ndim))
@@ -133,7 +142,7 @@ def elementwise(
 
     def call(_block: Block, _region: Region, blocks: Sequence[ArrayBlock | NDArray]) -> NDArray:
         given = [as_numpy(block, kind) for block, kind in zip(blocks, kinds, strict=True)]
-        with np.errstate(all="ignore"):  # the engine's own loops do not warn either
+        with floating.quiet():
             result = _computing(function, *given)
         return np.broadcast_to(result, given[0].shape).astype(dtype, copy=False)
 
@@ -162,7 +171,7 @@ def whole(
     """
 
     def apply(_block: Block, _region: Region, blocks: list[NDArray]) -> object:
-        with np.errstate(all="ignore"):  # the engine's own loops do not warn either
+        with floating.quiet():
             result = np.asarray(function(*blocks))
         # Copy a result that is a view, because the inputs may borrow the memory of a user's array.
         return result if result.base is None or overwrites else result.copy()
@@ -242,7 +251,7 @@ def in_pieces(
         sources.append(known[0])
 
     def apply(_block: Block, _region: Region, blocks: list[NDArray]) -> object:
-        with np.errstate(all="ignore"):
+        with floating.quiet():
             result = function(*(blocks[number].T if turned else blocks[number] for number, turned in sources))
         return np.asarray(result)[None] if is_sum else result
 
@@ -340,7 +349,7 @@ def along(
     spans = [None if axis in axes else axis for axis in range(array.ndim)]
 
     def apply(_block: Block, _region: Region, blocks: list[NDArray]) -> object:
-        with np.errstate(all="ignore"):
+        with floating.quiet():
             return function(blocks[0])
 
     chunks = [(new[axis],) if axis in axes else parts for axis, parts in enumerate(array.chunks)]

@@ -58,7 +58,7 @@ class BlockFunction:
     has_passes = False
     #: The reader that the function calls, if it reads from a file or another object.
     reader: Reader | None = None
-    #: Whether the blocks come straight from a user's function, which may not keep to the declared shapes.
+    #: Whether the blocks come straight from a user's function.
     is_users = False
     #: The delayed objects among the function's arguments, as `_dask.graphs.Argument`.
     delayed: Sequence[Any] = ()

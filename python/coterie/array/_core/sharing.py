@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Hashable, Sequence
 
 from coterie._coterie import ArrayNode
 from coterie.array._core import adapters
-from coterie.array._core.base import Array, from_node, is_unresolved, state_of
+from coterie.array._core.base import Array, from_node, is_unresolved
 from coterie.array._core.calls import node
 from coterie.array._core.expressions import (
     Call,
@@ -44,12 +44,8 @@ def replacements(runs: Sequence[Sequence[Array]], keep: _Keep) -> list[tuple[Arr
     nodes = graph.built({})
     arrays = [from_node(nodes[slot], graph.one_chunk(slot), nodes[slot].kind) for slot in slots]
     nodes = graph.built(dict(zip(slots, map(node, keep(arrays)), strict=True)))
-    pairs = []
-    for array, slot in zip(graph.arrays, graph.results, strict=True):
-        replacement = from_node(nodes[slot], array.chunks, array.dtype)
-        state_of(replacement).is_mapped = state_of(array).is_mapped
-        pairs.append((array, replacement))
-    return pairs
+    results = zip(graph.arrays, graph.results, strict=True)
+    return [(array, from_node(nodes[slot], array.chunks, array.dtype)) for array, slot in results]
 
 
 def may_vary(array: Array) -> bool:
@@ -112,9 +108,6 @@ class _Graph:
 
     def _covering(self, shared: set[int]) -> set[int]:
         """Return operations with few elements, one of which lies on each path from a shared call to a result."""
-        # Do not keep a final result of `map_blocks`, whose blocks may differ from their declared shapes.
-        results = zip(self.arrays, self.results, strict=True)
-        mapped = {slot for array, slot in results if state_of(array).is_mapped}
         # The number of elements to keep for each operation that depends on a shared call.
         costs: dict[int, int] = {}
         candidates = set()
@@ -125,7 +118,7 @@ class _Graph:
             size = math.prod(self._shapes[slot])
             costs[slot] = sum(costs[one] for one in sources)
             is_cheaper = size < costs[slot] or (size == costs[slot] and len(sources) > 1)
-            if slot in shared or (is_cheaper and slot not in mapped):
+            if slot in shared or is_cheaper:
                 costs[slot] = size
                 candidates.add(slot)
         reached = set(self.results)

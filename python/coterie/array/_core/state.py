@@ -20,8 +20,6 @@ class State:
     token: str | None = None
     #: If this array consists of sliding windows over another one: that array, and each window's axis and length.
     windows: tuple[Any, list[tuple[int, int]]] | None = None
-    #: Whether this is the direct result of `map_blocks` or a similar function; see `misfits`.
-    is_mapped: bool = False
 
 
 class BaseArray:

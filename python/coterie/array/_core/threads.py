@@ -12,7 +12,6 @@ class _ThreadState(threading.local):
     is_computing = False  # the engine has called a Python function on this thread
     deep = False  # a user's function is running: arrays that it computes use only this thread
     traces = False  # a user's function is being traced: arrays cannot be computed or changed
-    serves_xarray = False  # xarray is building an array, so the user may have no say in the declared dtype
     context: object = None  # the `ComputeContext` of the request for which this thread works
 
 

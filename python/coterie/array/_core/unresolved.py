@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np
 
+from coterie.array._core import floating
 from coterie.array._core.base import Array, arrays_in, new_array
 from coterie.array._core.resolver import Resolver, Unresolved, unresolved_of
 from coterie.array._core.types import ChunksLike, DTypeLike, Function, NDArray, Shape
@@ -43,7 +44,7 @@ class AwaitsElements(AwaitsLengths):
 
     def step(self, resolver: Resolver) -> Array | list[Array]:
         args, kwargs, _ = resolver.compute(resolver.known(self.inputs))
-        with np.errstate(all="ignore"):  # the engine's own loops do not warn either
+        with floating.quiet():
             result = self._function(*args, **kwargs)
         if isinstance(result, (tuple, list)):
             return [resolver.keep_result(one) for one in result]

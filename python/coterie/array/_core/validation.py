@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import math
 import warnings
 from typing import Any, NamedTuple
 
@@ -105,7 +106,7 @@ def check_unmasked(block: object, dtype: DType, name: str) -> None:
 def exact(block: NDArray, dtype: DType, name: str) -> NDArray:
     """Convert a block from a user's function or file to the promised dtype, but raise an error if that changes values.
 
-    Floats may be rounded.
+    Floats may be rounded, but not to infinity.
     """
     check_unmasked(block, dtype, name)
     if block.dtype == dtype:
@@ -114,7 +115,11 @@ def exact(block: NDArray, dtype: DType, name: str) -> NDArray:
         converted = block.astype(dtype)
     # The declared dtype may be narrower than the block's, as long as the conversion changes no element.
     rounds = dtype.kind in "fc" and (block.dtype.hasobject or np.can_cast(block.dtype, dtype, "same_kind"))
-    if not rounds and not np.can_cast(block.dtype, dtype, "safe") and not np.array_equal(converted, block):
+    if rounds:
+        is_changed = block.dtype.kind in "iufc" and np.any(np.isinf(converted) & np.isfinite(block))
+    else:
+        is_changed = not np.can_cast(block.dtype, dtype, "safe") and not np.array_equal(converted, block)
+    if is_changed:
         raise TypeError(
             f"{name} gave elements of dtype {block.dtype}, which are not those of the promised dtype {dtype}; "
             f"say dtype={str(block.dtype)!r} (in apply_ufunc: output_dtypes=), or for a file meta=np.empty(0, {str(block.dtype)!r})"
@@ -122,15 +127,8 @@ def exact(block: NDArray, dtype: DType, name: str) -> NDArray:
     return converted
 
 
-def declared(block: NDArray, dtype: DType, name: str) -> NDArray:
-    """Like `exact`, for a dtype that a user has declared: a conversion of numbers or booleans warns."""
-    converted = exact(block, dtype, name)
-    if block.dtype.kind in "biufc" and block.size and not np.can_cast(block.dtype, dtype, "equiv"):
-        mismatch = f"{name} gave elements of dtype {block.dtype}, but {dtype} was declared"
-        remedy = f"say dtype={str(block.dtype)!r}, or convert the result in the function"
-        warnings.warn(f"{mismatch}, so they are converted; {remedy}", RuntimeWarning, stacklevel=1)
-    return converted
-
+# Pickled arrays refer to this name.
+declared = exact
 
 # The advice in the error for a block of the wrong shape.
 REMEDY = (
@@ -142,25 +140,20 @@ REMEDY = (
 class ShapeError(ValueError):
     """A block does not have the declared shape."""
 
-    block: NDArray
-
-    def __reduce__(self) -> tuple[object, ...]:
-        return ValueError, self.args  # a worker does not send the block
-
 
 def fitting(block: Any, shape: tuple[int, ...], name: str, remedy: str = REMEDY) -> NDArray:
-    """Reshape a block that a function returned to the declared shape. Only axes of length one may differ."""
+    """Reshape a block that a function returned to the declared shape. Axes of length one may be added or dropped."""
     check_plain(block, f"the result of {name}", may_drop_unit=True)
     # A traced function returns a lazy array, which must not be computed.
     block = block if isinstance(block, Array) else np.asanyarray(block)
     if block.shape == shape:
         return block
-    if [length for length in block.shape if length != 1] != [length for length in shape if length != 1]:
-        error = ShapeError(
+    shorter, longer = sorted((block.shape, shape), key=len)
+    remaining = iter(longer)  # `in` consumes it, so the lengths must appear in order
+    if math.prod(shorter) != math.prod(longer) or not all(length in remaining for length in shorter):
+        raise ShapeError(
             f"{name} gave an array of shape {block.shape} for a block that should have the shape {shape}; {remedy}"
         )
-        error.block = block
-        raise error
     return block.reshape(shape)
 
 

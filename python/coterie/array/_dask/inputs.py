@@ -25,7 +25,7 @@ from coterie.array._core.masks import LazyFillValue, Masked, fill_value_of
 from coterie.array._core.resolver import Resolver, Unresolved
 from coterie.array._core.types import Chunks, DType, NDArray, Shape
 from coterie.array._core.unresolved import promise, resolved_inputs, steps_of
-from coterie.array._core.validation import REMEDY, check_plain, declared, fitting
+from coterie.array._core.validation import REMEDY, check_plain, exact, fitting
 from coterie.array._dask import graphs as dask_graphs
 from coterie.array._runtime.foreign import has_masked_chunks, is_dask_array
 from coterie.exceptions import UnavailableError
@@ -157,7 +157,7 @@ def _as_block(chunks: Chunks, dtype: DType, name: str, value: object, block: Blo
 
 def _checked(dtype: DType, name: str, value: object, shape: tuple[int, ...]) -> NDArray:
     remedy = f"if its length varies, as after a random filter, call persist() on the Dask input first. Otherwise, {REMEDY}"
-    return np.asarray(declared(fitting(value, shape, name, remedy), dtype, name))
+    return np.asarray(exact(fitting(value, shape, name, remedy), dtype, name))
 
 
 def from_futures(futures: Sequence[Future], chunks: Sequence[Shape], dtype: DType) -> Array | None:
@@ -179,10 +179,12 @@ class _Blocks(Unresolved, DaskInput):
 
     #: Whether this process is a forked child of the one that has made the input.
     is_inherited = False
+    _chunks: Chunks = ()  # older pickles lack it
 
     def __init__(self, collection: Any, chunks: Chunks, dtype: DType, name: str) -> None:
         super().__init__()
         self.collection = collection
+        self._chunks = chunks
         self._counts = tuple(map(len, chunks))
         self._dtype = dtype
         self._name = name
@@ -200,7 +202,7 @@ class _Blocks(Unresolved, DaskInput):
             results = get(graph, keys)
             computed.update(zip(steps, results, strict=True))
         blocks = np.fromiter(computed.pop(self), object).reshape(self._counts)
-        elements, chunks = calls.joined(blocks, self._dtype, self._name)
+        elements, chunks = calls.joined(blocks, self._dtype, self._name, self._chunks)
         return resolver.keep_result(elements, chunks)
 
     def check_futures(self) -> None:

@@ -18,7 +18,7 @@ import numpy as np
 
 from coterie._distributed.dask_requests import Join, JoinableLayer
 from coterie._distributed.scope import default_client, has_default_client, is_future, is_instance
-from coterie.array._core import calls, chunking
+from coterie.array._core import calls, chunking, floating
 from coterie.array._core.base import Array, is_same, is_unresolved, state_of
 from coterie.array._core.default_engines import Persisted
 from coterie.array._core.expressions import (
@@ -230,7 +230,7 @@ def plan(arrays: Sequence[Array], *, may_write: bool = False) -> dict[Hashable, 
     if is_unresolved(list(arrays)) or not all(map(_is_on_dask, persisted_inputs(arrays))):
         return None
     layouts = [(token(array), array.chunks, array.dtype) for array in arrays]
-    return cluster.chunk_tasks(list(map(calls.node, arrays)), layouts, may_write=may_write)
+    return cluster.chunk_tasks(floating.checked(list(map(calls.node, arrays))), layouts, may_write=may_write)
 
 
 def _is_on_dask(persisted: Persisted) -> bool:

@@ -21,17 +21,16 @@ from coterie.array._core.base import (
     is_unresolved,
     known_shape,
     map_arrays,
-    state_of,
 )
 from coterie.array._core.calls import node
 from coterie.array._core.default_engines import DefaultEngine
 from coterie.array._core.expressions import Block, BlockFunction, BlockSpan, Opaque, Region
 from coterie.array._core.masks import MASKED, has_mask, is_masked, with_mask
 from coterie.array._core.selection import selection_of
-from coterie.array._core.threads import inside, this_thread
+from coterie.array._core.threads import inside
 from coterie.array._core.types import ArrayLike, Chunks, DType, DTypeLike, NDArray, Shape
 from coterie.array._core.unresolved import AwaitsBlocks, promise
-from coterie.array._core.validation import declared, exact, fitting, is_from, takes
+from coterie.array._core.validation import exact, fitting, is_from, takes
 from coterie.array._routines import elementwise, shapes
 from coterie.array._routines.arguments import axis_of, of_block, template_of
 from coterie.array._routines.masking import data_of, make, mask_of
@@ -250,23 +249,21 @@ def call_blocks(
     traced: object = None,
     stays_here: bool = False,
     home: DefaultEngine | None = None,
-    is_xarrays: bool = False,
+    is_xarrays: bool = False,  # noqa: ARG001 - pickled arrays pass it
 ) -> Array:
     """Return an array that a function computes block by block: ``function(block, blocks, **kwargs)``.
 
     The arguments without letters and the `kwargs` are passed unchanged to each call. Arrays in them are passed whole,
     as NumPy arrays. If `function` only calls a user's function, pass that as `traced`: it may become a loop of the
     engine. For `is_users` and `stays_here`, see `BlockFunction`. `home` is its `default_engine`, under the name that
-    pickles of lazy arrays use. In a call that xarray has made, a lossless conversion to `dtype` does not warn.
+    pickles of lazy arrays use.
     """
-    is_xarrays = is_xarrays or this_thread.serves_xarray
     chunked = [(array, letters) for array, letters in pairs if letters is not None]
     # Compute the spans first, so that the block counts are also checked for masked and unresolved inputs.
     spans = [_spans(array, letters, out_ind, chunks) for array, letters in chunked]
     # Inputs that the engine cannot represent are converted below, and then passed to this function again.
     again = functools.partial(call_blocks, name=name, out_ind=out_ind, chunks=chunks, as_lists=as_lists)
     again = functools.partial(again, dtype=dtype, is_users=is_users, stays_here=stays_here, home=home)
-    again = functools.partial(again, is_xarrays=is_xarrays)
     # The engine does not support masks. Input masks are passed as separate arrays, and the output mask is returned as a
     # field of a structured array, so that the function still runs only once for each block.
     if dtype.names == MASKED or _any_has_mask([array for array, _ in chunked]):
@@ -316,7 +313,7 @@ def call_blocks(
         plain = [from_node(one, array.chunks, array.dtype) for one, array in zip(nodes, arrays, strict=True)]
         return _collected(call, name, plain, spans, chunks, dtype, stays_here)
 
-    adapted: BlockFunction = _with_checks(call, name, dtypes, dtype, is_users=is_users, is_xarrays=is_xarrays)
+    adapted: BlockFunction = _with_checks(call, name, dtypes, dtype)
     others = [*(arg for arg, letters in pairs if letters is None), *(kwargs or {}).values()]
     # A trace is reused for all similar blocks, so it is valid only if the other arguments are immutable.
     is_traced = tracing.is_traceable(traced) and all(map(tracing.is_plain, others))
@@ -333,24 +330,15 @@ def call_blocks(
     expression = ArrayNode.call(
         adapted, name, inputs, [cut[-1] for cut in cuts], dtype.str, cuts, elastic=False, borrows=is_traced
     )
-    result = from_node(expression, list(chunks), dtype)
-    state_of(result).is_mapped = is_users
-    return result
+    return from_node(expression, list(chunks), dtype)
 
 
-def _with_checks(
-    call: _Function, name: str, inputs: list[DType], dtype: DType, *, is_users: bool, is_xarrays: bool
-) -> Opaque:
+def _with_checks(call: _Function, name: str, inputs: list[DType], dtype: DType) -> Opaque:
     """Return a function that gives the results of `call` their declared shape and dtype."""
 
     def checked(block: Block, region: Region, blocks: list[NDArray]) -> NDArray:
         shape = tuple(end - start for start, end in region)
-        result = fitting(call(block, blocks), shape, name)
-        if is_xarrays and result.dtype != dtype and {result.dtype.kind, dtype.kind} <= set("biufc"):
-            converted = exact(result, dtype, name)
-            if np.array_equal(converted, result, equal_nan=True):
-                return converted
-        return (declared if is_users else exact)(result, dtype, name)
+        return exact(fitting(call(block, blocks), shape, name), dtype, name)
 
     return Opaque(calls.wrap(checked, name, inputs, dtype).call)
 
@@ -481,7 +469,7 @@ def _collected(
 
             for block, result in cluster.each_block(call, name, inputs, dtypes, blocks, engine):
                 results[block] = result
-        return calls.joined(results, dtype, name)
+        return calls.joined(results, dtype, name, chunks)
 
     return promise(AwaitsBlocks(compute, *arrays), chunks, dtype)
 
@@ -513,7 +501,7 @@ def map_blocks(
         Arrays, and other arguments of the function, which are passed unchanged.
     dtype : dtype, optional
         The type of the returned elements. By default the function is called with arrays of one element to
-        find out. Numbers and booleans of another type are converted with a warning; changed values raise TypeError.
+        find out. Another type is converted. Floats may be rounded; other changes of values raise TypeError.
     chunks : tuple, optional
         The lengths of the returned blocks, if they differ from those that the function receives.
     drop_axis, new_axis : int or sequence of int, optional
@@ -534,8 +522,7 @@ def map_blocks(
     warnings about undefined values. It is not fused if it asks for a value, as ``float(block.max())`` does, modifies
     an array in place, or reads an outside list, array or counter.
 
-    If blocks have another shape than declared, computing the result itself on this machine joins them, as in Dask.
-    Any other use raises `ValueError`. An undeclared mask raises `TypeError`.
+    A block of another shape than was declared raises `ValueError`. An undeclared mask raises `TypeError`.
 
     If `dtype` is a string without a width, or a date or time span without a unit, the elements decide. All chunks are
     then kept in memory, and the dtype is complete only after `persist` or `compute_chunk_sizes`. Functions on masked

@@ -36,20 +36,22 @@ def _elementwise(
     """Apply an elementwise function: a result is masked if an operand is, or if the function is undefined there."""
     masked = list(filter(is_masked, arrays_in([args, kwargs])))
     given, named = map_arrays(data_of, [list(args), kwargs])
-    # The function also runs on the masked elements. This is harmless, as undefined results cause no warning or error.
-    data = function(*given, **named)
     mask = functools.reduce(operator.or_, map(mask_of, masked))
     # When `elementwise.apply` calls this rule, `function` is a partial whose first argument is the ufunc.
     ufunc = function.args[0] if isinstance(function, functools.partial) else None
     domain = np.ma.core.ufunc_domain.get(ufunc)  # type: ignore[attr-defined]
+    if domain is not None and len(given) == 2 and ufunc not in _FINITE:
+        # Only divisions have two operands and a restricted domain. Mask the quotients that would overflow, and
+        # divide by one there, so that they raise no error under `np.errstate`.
+        mask = mask | elementwise.mapped(domain, "domain", list(map(elementwise.asarray, given)), bool)
+        if isinstance(given[1], Array):
+            given[1] = elementwise.where(mask, np.ones((), given[1].dtype), given[1])
+    elif domain is not None and ufunc not in _FINITE:
+        mask = mask | domain(*given)
+    # As in NumPy, the function also runs on the masked elements.
+    data = function(*given, **named)
     if ufunc in _FINITE:
         mask = mask | ~elementwise.apply(np.isfinite, data)
-    elif domain is not None and len(given) == 2:
-        # Only divisions have two operands and a restricted domain. Mask the quotients that would overflow.
-        first, second = (elementwise.apply(np.absolute, one) for one in given)
-        mask = mask | (first * np.finfo(float).tiny >= second)
-    elif domain is not None:
-        mask = mask | domain(*given)
     if isinstance(data, tuple):
         return tuple(make(one, mask, fill_of(masked[0], one.dtype)) for one in data)
     return make(data, mask, fill_of(masked[0], data.dtype))

@@ -356,7 +356,9 @@ def _mean(
     kind = np.dtype(dtype or (float if x.dtype.kind in "biu" else x.dtype))
     # Half and single precision are summed in double precision.
     wide = np.result_type(kind, float) if kind.kind == "f" else kind
-    count = count_along(x, axes) if where is None else _sum(where, axes, keepdims)
+    count: Any = count_along(x, axes) if where is None else _sum(where, axes, keepdims)
+    if where is not None and kind.kind in "fc":
+        count = elementwise.where(count > 0, count, np.nan)  # 0 / 0 would raise under `np.errstate`
     if x.dtype.kind in "biu" and x.itemsize <= 2 and wide == np.float64:
         # The sum of small integers is exact, and faster than one of floats.
         return astype(_sum(x, axes, keepdims, where=where) / count, kind)
@@ -381,9 +383,10 @@ def _var(
     where: Array | None = None,
     mean: ArrayLike | None = None,
 ) -> Array:
-    x = elementwise.as_inexact(asarray(x, dtype))
-    # The variance of complex numbers is real.
-    kind = np.empty(0, x.dtype).real.dtype
+    # The variance of complex numbers is real, so a real `dtype` applies only to the result.
+    is_narrower = x.dtype.kind == "c" and dtype is not None and np.dtype(dtype).kind != "c"
+    x = x if is_narrower else elementwise.as_inexact(asarray(x, dtype))
+    kind = np.dtype(dtype) if is_narrower else np.empty(0, x.dtype).real.dtype
     if where is None and mean is None and x.dtype in _NATIVE_FLOATS:
         # The engine finds the mean and the squared deviations in one pass, whereas the `else` branch needs two.
         squares = _fold(x, "deviations", axes, keepdims, float, np.sum)
@@ -515,6 +518,8 @@ def moment(
     if not isinstance(order, int) or order < 0:
         raise ValueError(f"order must be an integer of at least 0, not {order!r}")
     x = unmasked(asarray(a), moment)
+    if x.dtype.kind == "c" and dtype is not None and np.dtype(dtype).kind != "c":
+        raise TypeError(f"a moment of complex numbers is complex, not {np.dtype(dtype)}; leave out dtype=")
     off = x - mean(x, axis, dtype, keepdims=True)
     result = sum(off**order, axis, dtype, keepdims=keepdims) / (count_along(x, axes_of(axis, x.ndim)) - ddof)
     return result if out is None else write(out, result, "unsafe")
@@ -811,7 +816,7 @@ def _nanvar(x: Array, axes: _Axes, keepdims: bool = False, *, ddof: float = 0, *
     if x.dtype in _NATIVE_FLOATS and builtins.all(value is None for value in settings.values()):
         squares = _fold(x, "skip_deviations", axes, keepdims, float, np.sum)  # in one pass
         degrees = _sum(_is_number(x), axes, keepdims) - ddof
-        return astype(elementwise.where(degrees > 0, squares / degrees, np.nan), x.dtype)
+        return astype(squares / elementwise.where(degrees > 0, degrees, np.nan), x.dtype)
     variance = _without_nan(_var)(x, axes, keepdims, ddof=ddof, **settings)
     if x.dtype.kind not in "fc" or ddof < 2:
         return variance

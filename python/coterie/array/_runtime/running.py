@@ -19,7 +19,7 @@ from coterie._coterie import ArrayBlock, ArrayNode, array_compute
 from coterie._distributed import choice
 from coterie._pool import progress as bars
 from coterie._pool.progress import Watcher
-from coterie.array._core import adapters, calls, default_engines, misfits, sharing, spilling
+from coterie.array._core import adapters, calls, default_engines, floating, sharing, spilling
 from coterie.array._core.base import (
     Array,
     arrays_in,
@@ -27,7 +27,6 @@ from coterie.array._core.base import (
     from_node,
     is_unresolved,
     map_arrays,
-    state_of,
     with_chunks,
 )
 from coterie.array._core.calls import node
@@ -350,8 +349,6 @@ def _run_expressions(context: ComputeContext, arrays: list[Array]) -> list[NDArr
         from coterie.array._distributed import running as cluster  # only clusters need it
 
         blocks = cluster.compute(nodes, context.engine, context.cluster_progress)
-    elif any(state_of(one).is_mapped for one in arrays):
-        return misfits.compute(nodes, dtypes, functools.partial(_run_here, context))
     else:
         blocks = _run_here(context, nodes)
     return list(map(calls.as_numpy, blocks, dtypes))
@@ -362,7 +359,7 @@ def prepare(arrays: list[Array], engine: Engine | None, limit: int | None = None
     nodes = narrow_reads(with_window_blocks(list(map(node, arrays)), limit, is_local=engine is None))
     for adapter in foreign.adapters_for(nodes):
         nodes = adapter.prepare(nodes, engine)
-    return nodes
+    return floating.checked(nodes)
 
 
 def _run_here(context: ComputeContext, nodes: list[ArrayNode]) -> Sequence[ArrayBlock]:

@@ -1,0 +1,131 @@
+"""Blocks keep to their declared shape and dtype, and computations follow `np.errstate`."""
+
+import dask
+import numpy as np
+import pytest
+import xarray as xr
+
+import coterie.array as da
+
+pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")
+
+
+@pytest.mark.parametrize("compute", [da.compute, da.persist, dask.compute])
+@pytest.mark.parametrize("dtype", [float, object, str])
+@pytest.mark.parametrize("function", [np.transpose, lambda block: block[:, :1]])
+def test_a_block_of_another_shape_is_refused(function, dtype, compute):
+    with pytest.raises(ValueError, match=r"should have the shape \(1, 3\); chunks="):
+        compute(da.ones((2, 3), chunks=(1, 3)).map_blocks(function, dtype=dtype))
+
+
+def test_a_block_may_lack_an_axis_of_length_one():
+    sums = da.ones((2, 3), chunks=(1, 3)).map_blocks(np.sum, dtype=float, chunks=(1, 1))
+    assert sums.compute().tolist() == [[3], [3]]
+
+
+def test_another_dtype_is_converted_unless_a_value_changes():
+    x = da.arange(4, chunks=2)
+    assert x.map_blocks(np.float64, dtype=int).compute().tolist() == [0, 1, 2, 3]
+    thirds = x.map_blocks(lambda block: block / 3, dtype="f4").compute()
+    np.testing.assert_array_equal(thirds, (np.arange(4) / 3).astype("f4"), strict=True)
+    for factor, dtype in ((0.5, int), (1e300, "f4")):
+        with pytest.raises(TypeError, match="say dtype='float64'"):
+            x.map_blocks(np.multiply, factor, dtype=dtype).compute()
+
+
+DATES = xr.DataArray(np.array(["1999-12-31", "2004-02-29", "NaT"], "M8[ns]"), dims="n")
+
+
+def test_a_missing_date_in_memory_gives_nan():
+    years = DATES.chunk(2, chunked_array_type="coterie").dt.year
+    assert years.isnull().values.tolist() == [False, False, True]
+    assert years.mean().compute() == 2001.5
+
+
+def test_a_missing_date_that_is_computed_is_refused():
+    dates = DATES.chunk(2, chunked_array_type="coterie") + np.timedelta64(1, "D")
+    assert dates[:2].dt.year.values.tolist() == [2000, 2004]
+    with pytest.raises(ValueError, match=r"missing \(NaT\).*dates.compute\(\).dt.year"):
+        dates.dt.year.mean().compute()
+
+
+@pytest.mark.parametrize("name", ["var", "std", "nanvar", "nanstd"])
+def test_a_real_dtype_keeps_the_imaginary_parts_in_a_variance(name):
+    signal = np.array([1 + 3j, 2 - 1j, 5j])
+    result = getattr(da, name)(da.from_array(signal, 2), dtype="f4").compute()
+    assert result.dtype == "f4"
+    assert result == pytest.approx(getattr(np, name)(signal))
+
+
+def test_a_complex_moment_refuses_a_real_dtype():
+    with pytest.raises(TypeError, match="leave out dtype="):
+        da.moment(da.asarray([1j, 2j]), 2, dtype=float)
+
+
+NUMBERS = np.array([0.0, 1.0, 2.0, 1e308, 1e308])
+ERRORS = [
+    ("divide", lambda x: 1 / x),
+    ("divide", lambda x: 5 % x[:3].astype("i2")),
+    ("divide", lambda x: 1 / x[:3].astype("f2")),
+    ("divide", lambda x: np.log(x.astype(complex))),
+    ("divide", lambda x: np.divmod(1, x)[0]),
+    ("divide", lambda x: 1 / x[x < 2]),
+    ("divide", lambda x: np.apply_along_axis(np.log, 0, x)),
+    ("invalid", lambda x: np.sqrt(x - 1)),
+    ("invalid", lambda x: x.astype(int)),
+    ("over", lambda x: x.astype("f4")),
+    ("over", lambda x: x @ x),
+    ("over", np.sum),
+    ("over", np.cumsum),
+    ("under", lambda x: np.exp(-x)),
+]
+
+
+@pytest.mark.parametrize(("kind", "program"), ERRORS)
+def test_errstate_raises_only_the_errors_that_it_names(kind, program):
+    lazy = program(da.from_array(NUMBERS, 2))
+    with np.errstate(all="ignore", **{kind: "raise"}):
+        for compute in (lambda: program(NUMBERS), lazy.compute, lambda: dask.compute(lazy)):
+            with pytest.raises(FloatingPointError):
+                compute()
+    with np.errstate(all="ignore", **{"over" if kind == "under" else "under": "raise"}):
+        np.testing.assert_allclose(lazy.compute(), program(NUMBERS))
+
+
+@pytest.mark.parametrize("function", [np.log, lambda block: np.log(block.copy())], ids=["fused", "called"])
+def test_errstate_reaches_a_users_function(function):
+    lazy = da.from_array(NUMBERS, 2).map_blocks(function, dtype=float)
+    with np.errstate(divide="raise"), pytest.raises(FloatingPointError):
+        lazy.compute()
+
+
+def test_errstate_allows_what_numpy_allows():
+    gaps = da.from_array(np.array([[np.nan, 0.1], [np.nan, 0.3]]), 1)
+    masked = da.from_array(np.ma.array([0.0, 0.5]), 1)
+    with np.errstate(all="raise"):
+        np.testing.assert_allclose(da.nanmean(gaps, 0).compute(), [np.nan, 0.2])
+        np.testing.assert_allclose(da.nanstd(gaps, 0).compute(), [np.nan, 0.1])
+        np.testing.assert_allclose(gaps.sum(0).compute(), [np.nan, 0.4])
+        assert (0.1 / masked).compute().tolist() == [None, 0.2]
+
+
+@pytest.mark.slow
+@pytest.mark.requires(package="distributed")
+def test_dasks_client_refuses_the_same():
+    import distributed  # noqa: PLC0415
+
+    x = da.arange(4.0, chunks=2)
+    options = {"n_workers": 1, "host": "127.0.0.1", "dashboard_address": None, "protocol": "tcp"}
+    options["scheduler_kwargs"] = {"dashboard_address": "127.0.0.1:0"}  # otherwise it takes port 8787
+    with distributed.Client(processes=False, **options) as client:
+        for compute in (
+            dask.compute,
+            lambda y: y.compute(engine=client),
+            lambda y: client.compute(y).result(),
+        ):
+            with np.errstate(divide="raise"), pytest.raises(FloatingPointError):
+                compute(1 / x)
+            with pytest.raises(ValueError, match="should have the shape"):
+                compute(x.map_blocks(lambda block: block[:1], dtype=float))
+            with pytest.raises(TypeError, match="promised dtype"):
+                compute(x.map_blocks(lambda block: block / 8, dtype=int))
