@@ -70,7 +70,7 @@ ERRORS = [
     ("divide", lambda x: np.log(x.astype(complex))),
     ("divide", lambda x: np.divmod(1, x)[0]),
     ("divide", lambda x: 1 / x[x < 2]),
-    ("divide", lambda x: np.apply_along_axis(np.log, 0, x)),
+    ("divide", lambda x: (da if isinstance(x, da.Array) else np).apply_along_axis(np.log, 0, x)),
     ("invalid", lambda x: np.sqrt(x - 1)),
     ("invalid", lambda x: x.astype(int)),
     ("over", lambda x: x.astype("f4")),
@@ -88,7 +88,7 @@ def test_errstate_raises_only_the_errors_that_it_names(kind, program):
         for compute in (lambda: program(NUMBERS), lazy.compute, lambda: dask.compute(lazy)):
             with pytest.raises(FloatingPointError):
                 compute()
-    with np.errstate(all="ignore", **{"over" if kind == "under" else "under": "raise"}):
+    with np.errstate(all="ignore", **{"divide" if kind == "over" else "over": "raise"}):
         np.testing.assert_allclose(lazy.compute(), program(NUMBERS))
 
 

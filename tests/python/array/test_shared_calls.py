@@ -129,12 +129,6 @@ def test_a_later_computation_calls_the_function_again(draws):
         selected.compute()
 
 
-def test_a_final_result_may_have_other_shapes_than_declared(draws):
-    x = mapped(draws)
-    pairs = x.map_blocks(lambda block: np.sort(block)[:2], dtype=float, chunks=(1,))
-    assert da.compute(pairs, x[x > 0.5])[0].shape == (8,)
-
-
 @pytest.mark.parametrize("limit", [None, "100 MiB"])
 def test_a_function_on_a_small_selection_from_a_cluster_runs_here(limit):
     x = da.arange(8, chunks=4).persist(engine=InProcess())

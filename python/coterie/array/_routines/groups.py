@@ -184,7 +184,9 @@ class _Groups:
         return elementwise.view(elementwise.where(is_time, reduced, np.iinfo(np.int64).min), dtype)
 
     def _mean(self, x: Array, sizes: Array, numbers: Array | None) -> Array:
-        return self._fold("sum", astype(x, np.result_type(x.dtype, float)), numbers) / sizes
+        return self._fold("sum", astype(x, np.result_type(x.dtype, float)), numbers) / elementwise.where(
+            sizes > 0, sizes, np.nan
+        )
 
     def _fold(self, name: str, x: Array, numbers: Array | None = None) -> Array:
         ufunc, neutral = _FOLDS[name]
