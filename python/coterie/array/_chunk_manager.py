@@ -21,6 +21,7 @@ from coterie._base.warning import warn_caller
 from coterie.array import core
 from coterie.array._core import calls, chunking, memory
 from coterie.array._core.base import state_of
+from coterie.array._core.expressions import Memory, last_operation
 from coterie.array._core.types import AxisLike, Chunks, ChunksLike, DTypeLike, NDArray
 from coterie.array._interop import xarray_hooks
 from coterie.array._io import locations, storing
@@ -66,7 +67,9 @@ def _date_field(access: Callable[..., NDArray], dates: da.Array, name: str, **se
         settings["chunks"] = (3,), *dates.chunks  # xarray assumes that every chunk is as long as the longest
     if dates.dtype.kind not in "mM" or np.dtype(settings.get("dtype")).kind != "i":
         return da.map_blocks(access, dates, name, **settings)
-    if (node := state_of(dates).node) is not None and node.is_memory and np.isnat(dates).any():
+    node = state_of(dates).node
+    source = last_operation(node) if node is not None and node.is_memory else None
+    if isinstance(source, Memory) and np.isnat(calls.as_numpy(source.elements, dates.dtype)).any():
         return da.map_blocks(access, dates, name, **{**settings, "dtype": float})
 
     def field(block: NDArray) -> NDArray:

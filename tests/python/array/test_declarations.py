@@ -40,6 +40,7 @@ def test_a_missing_date_in_memory_gives_nan():
     years = DATES.chunk(2, chunked_array_type="coterie").dt.year
     assert years.isnull().values.tolist() == [False, False, True]
     assert years.mean().compute() == 2001.5
+    assert DATES.chunk(2, chunked_array_type="coterie")[1:].dt.year.count().compute() == 1
 
 
 def test_a_missing_date_that_is_computed_is_refused():
@@ -81,6 +82,7 @@ ERRORS = [
 ]
 
 
+@pytest.mark.filterwarnings("ignore:divide by zero")
 @pytest.mark.parametrize(("kind", "program"), ERRORS)
 def test_errstate_raises_only_the_errors_that_it_names(kind, program):
     lazy = program(da.from_array(NUMBERS, 2))
