@@ -82,7 +82,6 @@ ERRORS = [
 ]
 
 
-@pytest.mark.filterwarnings("ignore:divide by zero")
 @pytest.mark.parametrize(("kind", "program"), ERRORS)
 def test_errstate_raises_only_the_errors_that_it_names(kind, program):
     lazy = program(da.from_array(NUMBERS, 2))

@@ -75,9 +75,10 @@ def _checked(
 def _with_settings(operation: Call, settings: _Settings) -> Call:
     original = operation.function
     call = original.call
+    ignored: _Settings = {kind: mode for kind, mode in np.geterr().items() if mode == "ignore"}
 
     def raising(*arguments: Any) -> NDArray:
-        with np.errstate(**settings):
+        with np.errstate(**ignored, **settings):
             return call(*arguments)
 
     # A user's function must not become a loop of the engine. It may change its inputs.
