@@ -30,6 +30,11 @@ if TYPE_CHECKING:
 # How many seconds a worker waits for multiprocessing queues to flush after its initializer has failed.
 _TIMEOUT = 1.0
 
+_READ_ONLY_NOTE = (
+    "Memory maps and shared arrays reach a worker read-only. Change a copy, np.array(x), or open the file in the task "
+    'with np.memmap(path, mode="r+", ...).'
+)
+
 
 class Codec:
     """Unpickles a worker's tasks, and pickles its results and errors."""
@@ -60,6 +65,10 @@ class _WorkerCodec(Codec):
 
     def failure(self, error: BaseException) -> bytes:
         if os.getpid() == self._process:
+            if type(error) is ValueError and any(
+                type(each) is str and "read-only" in each for each in error.args
+            ):
+                error.add_note(_READ_ONLY_NOTE)
             return super().failure(error)
         code = error.code if isinstance(error, SystemExit) else "".join(traceback.format_exception(error))
         try:
@@ -189,14 +198,19 @@ def _receiving_settings(setup: WorkerSetup) -> Iterator[None]:
     if setup.settings is None:
         yield
         return
-    from coterie._serialization.settings.receiver import Receiver  # forked workers do not need it
+    from coterie._serialization.script import Mirror  # forked workers do not need it
+    from coterie._serialization.settings.receiver import Receiver  # nor this
 
+    script = Mirror()
     snapshot, expected = loads(setup.settings)
     receiver = Receiver(snapshot, "Set these in an initializer=.", expected)
     with receiver.importing():
         setup.initializer_call()  # imports the initializer's modules
     with receiver.initializing():
+        script.update()
         yield
+        script.update()
+    script.update()
     for problem in receiver.take_problems():
         setup.relay.warn(problem, problem)
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import ast
+import gc
 import symtable
 import sys
 import threading
 from collections.abc import Iterator
 from importlib.util import find_spec
-from types import FrameType, ModuleType
+from types import FrameType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 from coterie._base.inspection.sources import read_source, syntax_tree
@@ -41,6 +42,24 @@ class Location(NamedTuple):
                 code = compile(file.read(), self.path, "exec", dont_inherit=True)
         sys.modules.update(__main__=main, __mp_main__=main)
         exec(code, vars(main))  # noqa: S102 - an import
+
+
+class Mirror:
+    """Keeps a spawned worker's ``__main__`` equal to the globals of its functions, of which multiprocessing makes it a copy."""
+
+    def __init__(self) -> None:
+        self._main = vars(sys.modules["__main__"])
+        self._known = self._main.copy()
+        objects = gc.get_objects() if self._main.get("__name__") == "__mp_main__" else []
+        namespaces = (each.__globals__ for each in objects if type(each) is FunctionType)
+        self._original = next((each for each in namespaces if each.get("__name__") == "__mp_main__"), {})
+
+    def update(self) -> None:
+        """Repeat in each of the two what has been assigned in the other."""
+        for source, target in ((self._original, self._main), (self._main, self._original)):
+            items = source.copy().items()
+            target.update({name: value for name, value in items if value is not self._known.get(name, self)})
+        self._known = self._main.copy()
 
 
 def locate_script() -> Location:

@@ -35,7 +35,7 @@ import pytest
 import coterie
 from coterie import Executor, StoppedError, TaskTimeoutError, WorkerDiedError, _coterie
 from coterie._pool import cpus, executor as executors, runtime
-from support.programs import run_python
+from support.programs import output_of, run_python
 from support.systems import start_methods
 from support.waiting import TIMEOUT, eventually, state_of, wait_for_file
 
@@ -790,3 +790,22 @@ def test_a_subclass_may_use_those_names_for_itself() -> None:
     with Own() as executor:
         assert executor.submit(abs, -1).result(TIMEOUT) == 1
     assert executor._shutdown == "mine"
+
+
+@pytest.mark.slow
+def test_spawned_workers_see_the_named_and_the_initialized_globals_of_the_script(tmp_path) -> None:
+    (tmp_path / "main.py").write_text("""
+import coterie
+RATE = 1
+class Rates:
+    def read(): return RATE
+    def change(rate):
+        global RATE
+        RATE = rate
+if __name__ == "__main__":
+    Rates.change(2)
+    for options in ({"settings": ["__main__.RATE"]}, {"initializer": Rates.change, "initargs": (3,)}):
+        with coterie.Executor(1, max_tasks_per_child=1, **options) as executor:
+            print(executor.submit(Rates.read).result())
+""")
+    assert output_of(tmp_path / "main.py").split() == ["2", "3"]

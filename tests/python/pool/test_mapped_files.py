@@ -62,7 +62,7 @@ def test_a_write_raises(pool, tmp_path, rows, is_named):
     with (tmp_path / "table").open("w+b") if is_named else tempfile.TemporaryFile() as file:
         output = make_table(file)[rows]
     assert pool.apply(describe, (output,))[:3] == (np.memmap, output.tolist(), False)
-    with pytest.raises(ValueError, match="read-only"):
+    with pytest.raises(ValueError, match=r"(?s)read-only.*np\.array\(x\)"):
         pool.map(lambda value: output.fill(value), range(2))  # noqa: PLW0108 - the closure is tested
 
 
