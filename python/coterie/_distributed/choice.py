@@ -104,7 +104,7 @@ def use_engine(engine: object, *, settings: Iterable[str] | bool | None = None) 
         The cluster, in any form that ``engine=`` accepts. None means this machine. An explicit ``engine=``
         inside the block takes precedence.
     settings : list of str, optional
-        The modules or globals whose current values a cluster's workers get, such as ``["shop.config.RATE"]``. By
+        The modules or globals whose current values the workers get, such as ``["shop.config.RATE"]``. By
         default they get none, and a computation is refused if a global differs from theirs.
 
     Notes

@@ -11,6 +11,7 @@ from coterie._base.contexts import contextmanager
 from coterie._base.sizes import parse_bytes
 from coterie._base.warning import warn_caller
 from coterie._distributed import choice
+from coterie._distributed.scope import selected_settings
 from coterie.bag import _tasks as tasks
 from coterie.bag._local import Run
 from coterie.bag._sharing import Planner, in_order, inputs
@@ -136,7 +137,7 @@ def _workers(settings: Settings, persisted_on: Engine | None) -> Iterator[Engine
         if not given:
             choice.warn_of_unused_client()
         options: dict[str, Any] = {"backend": _BACKENDS[scheduler], "progress": settings.get("progress")}
-        options["settings"] = settings.get("settings", True)
+        options["settings"] = settings.get("settings", selected_settings.get())
         with BagPool(processes, retries=_RETRIES, name="bag", **options) as pool:
             yield pool
     elif scheduler not in choice.ALONE:
