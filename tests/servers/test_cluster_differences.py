@@ -200,3 +200,31 @@ def test_workers_run_each_edit_that_ipython_reloads(tmp_path: Path, dask_address
 def test_the_error_of_an_engine_names_why_its_import_fails(tmp_path: Path) -> None:
     main = "try: coterie.Pool(engine='dask')\nexcept coterie.ConfigError as error: print(error)"
     assert "missing_dependency" in run(tmp_path, "", main, distributed="import missing_dependency")
+
+
+def test_a_global_that_the_initializer_assigns_belongs_to_its_pool(
+    tmp_path: Path, cluster_address: str
+) -> None:
+    fees = "RATE = TAX = 1\ndb = None\ndef connect():\n    global db\n    db = 'open'\ndef read(): return RATE, db"
+    main = """
+import fees
+def prepare():
+    fees.connect()
+    fees.RATE = 9
+there(fees.read, initializer=prepare)
+there(fees.read)
+prepare()
+there(fees.read, initializer=prepare)
+there(fees.read)
+fees.TAX = 2
+there(fees.read, initializer=prepare)
+"""
+    *results, without, unassigned = run(tmp_path, cluster_address, main, fees=fees).splitlines()
+    assert results == ["(9, 'open')", "(1, None)", "(9, 'open')"]
+    assert "program's: fees.RATE, fees.db." in without
+    assert "program's: fees.TAX." in unassigned
+
+
+def test_a_module_that_the_program_has_not_imported_gets_advice(tmp_path: Path, dask_address: str) -> None:
+    main = "def load(): import unused\ntry: there(load)\nexcept ImportError as error: print(error.__notes__)"
+    assert "import it before the call" in run(tmp_path, dask_address, main, unused="")

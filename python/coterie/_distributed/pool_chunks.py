@@ -47,6 +47,8 @@ class _PoolState(initialized.Record):
         super().__init__(is_worker=True)
         self.is_ready = False
         self.globals: list[_Global] = []
+        #: The full names of the globals that have got another object.
+        self.assigned: set[str] = set()
         self._modules: dict[str, object] = {}
 
     def is_outdated(self) -> bool:
@@ -55,13 +57,20 @@ class _PoolState(initialized.Record):
 
     def initialize(self, initializer: Callable[..., object], arguments: tuple[object, ...]) -> None:
         names = {module_name(each.__globals__) for each in reached(initializer, arguments)[0]} - {"__main__"}
+        names.update(find_needed_modules())
         before = {name: dict(vars(sys.modules[name])) for name in names if name in sys.modules}
         initialized.call_initializer(self, initializer, arguments, shares_main=False)
-        self.globals = [
-            _Global(vars(sys.modules[module]), name, before[module].get(name, _ABSENT))
-            for module in before.keys() & self.namespaces.keys()
-            for name in self.namespaces[module][1]
-        ]
+        for module, earlier in before.items():
+            namespace = vars(sys.modules[module])
+            assigned = {
+                name
+                for name, value in namespace.copy().items()
+                if value is not earlier.get(name, _ABSENT)
+                and sys.modules.get(f"{module}.{name}", _ABSENT) is not value
+            }
+            self.assigned.update(f"{module}.{name}" for name in assigned)
+            assigned.update(self.namespaces.get(module, ({}, ()))[1])
+            self.globals += [_Global(namespace, name, earlier.get(name, _ABSENT)) for name in assigned]
         self._modules = find_needed_modules()
         self.swap()
         self.is_ready = True
@@ -117,14 +126,14 @@ def run(
     pool: str,
     is_seeded: bool,
     initializer: bytes | None,
-    definition: bytes,
+    definition: bytes | None,
     style: CallStyle,
     items: Parcel,
     arguments: list[bytes],
-) -> list[tuple[bool, Parcel | bytes]] | bytes:
+) -> list[tuple[bool, Parcel | bytes]] | bytes | frozenset[str]:
     """Call a function on each item. For each, return whether it failed, and the pickled value or exception.
 
-    If the pool's initializer fails, return only its exception.
+    If the pool's initializer fails, return only its exception. Without a function, return the globals that it has assigned.
     """
     codec = Codec()
     with _lock:
@@ -142,6 +151,8 @@ def run(
                         state.initialize(*pickle.loads(initializer))
             except BaseException as error:  # noqa: BLE001 - whatever a user's function raises
                 return codec.failure(error)
+        if definition is None:
+            return frozenset(state.assigned)
         # Give Dask's modules their own generator, so that they do not consume numbers from the seeded global one.
         for module in map(sys.modules.get, _DRAWING if is_seeded else ()):
             if getattr(module, "random", None) is random:
@@ -166,6 +177,10 @@ def _outcome(
     try:
         result = call_with(function, style, item)
     except BaseException as error:  # noqa: BLE001 - whatever a user's function raises
+        if type(error) in (ImportError, ModuleNotFoundError):
+            error.add_note(
+                "If this is a module of yours, import it before the call: only then is it sent to the cluster."
+            )
         return True, codec.failure(error)
     try:
         return False, packed(codec.dumps, result)

@@ -117,6 +117,8 @@ class RemoteCore:
         self.engine = self._open()
         self._programs = self.engine.programs
         begin = (options.initializer, options.initargs)
+        # The globals that the initializer assigns. A worker is asked for them only if a global differs.
+        self._initialized: frozenset[str] | None = None
         self._initializer = None if options.initializer is None else Pickle(self._dump.function(begin)[0])
         #: The number of tasks that can run at a time.
         self.size: int = options.processes or self.engine.size
@@ -298,7 +300,7 @@ class RemoteCore:
         self._submit(chunk)
         return True
 
-    def _submit(self, chunk: _Chunk) -> None:
+    def _submit(self, chunk: _Chunk, *, only_initializes: bool = False) -> None:
         options = self._options
         name, style, definition, _ = chunk.function
         try:
@@ -309,8 +311,11 @@ class RemoteCore:
             initializer = self._initializer and self._initializer.argument(engine)
             pool = (self._id, options.seed is not None, initializer)
             arguments = [one.argument(engine) for one in chunk.arguments]
-            task = Task(name, pool_chunks.run, *pool, definition.argument(engine), style, parcel, arguments)
-            chunk.future = engine.submit(task, chunk.check.program, options.resources or {})
+            function = None if only_initializes else definition.argument(engine)
+            task = Task(name, pool_chunks.run, *pool, function, style, parcel, arguments)
+            check = chunk.check.without(self._initialized)
+            program = check.unchecked if only_initializes else check.program
+            chunk.future = engine.submit(task, program, options.resources or {})
         except Exception as error:  # noqa: BLE001 - it becomes the error of the chunk's items
             self._fail_chunk(chunk, error)
         else:
@@ -347,6 +352,9 @@ class RemoteCore:
                 self._fail_chunk(chunk, error)
         elif isinstance(outcomes := chunk.future.result(), Report):
             self._compare(chunk, outcomes)
+        elif isinstance(outcomes, frozenset):
+            self._initialized = outcomes
+            self._submit_again(chunk)
         elif isinstance(outcomes, bytes):
             self._fail("initializer", outcomes)
         else:
@@ -358,10 +366,16 @@ class RemoteCore:
     def _compare(self, chunk: _Chunk, report: Report) -> None:
         """Submit a chunk again, which a worker has answered with its digests, unless a global differs."""
         try:
-            chunk.check.compare(report)
+            chunk.check.without(self._initialized).compare(report)
         except ConfigError as error:
-            self._fail_chunk(chunk, error)
-            return
+            if self._initializer is not None and self._initialized is None:
+                self._submit(chunk, only_initializes=True)
+            else:
+                self._fail_chunk(chunk, error)
+        else:
+            self._submit_again(chunk)
+
+    def _submit_again(self, chunk: _Chunk) -> None:
         if chunk.job.is_dropped:
             self._fail_chunk(chunk, CancelledError())
         else:

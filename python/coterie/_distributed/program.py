@@ -7,6 +7,7 @@ also names the modules that the imports lack, as one that loads plugins does; th
 
 from __future__ import annotations
 
+import copy
 import pickle
 import sys
 import threading
@@ -32,6 +33,8 @@ class Check:
         self._needed = needed
         self._selection = selection
         self._settings = settings
+        self._variants: dict[frozenset[str], Check] = {}
+        self._ignored = frozenset[str]()
         self._digests, self.program = self._describe(uuid.uuid4().hex)
 
     def _describe(self, token: str) -> tuple[dict[str, Digests], Program]:
@@ -49,6 +52,19 @@ class Check:
         is_same = program._replace(expected=self.program.expected) == self.program
         return is_same and digests == self._digests and settings == self._settings
 
+    def without(self, names: frozenset[str] | None) -> Check:
+        """Return a check that ignores these globals."""
+        if names and names not in self._variants:
+            variant = self._variants[names] = copy.copy(self)
+            variant._ignored = names  # noqa: SLF001 - our own copy
+            variant.program = self.program._replace(token=uuid.uuid4().hex, expected=None)
+        return self._variants[names] if names else self
+
+    @property
+    def unchecked(self) -> Program:
+        """The program for a task that runs whatever the worker's globals are."""
+        return self.program._replace(token=f"{self.program.token}-unchecked", is_compared=False, expected={})
+
     @property
     def is_due(self) -> bool:
         """Whether a worker answers `program` with a report."""
@@ -63,10 +79,14 @@ class Check:
             others = self.program.others - report.missing  # their files may be gone
             self._digests, program = self._describe(uuid.uuid4().hex)
             self.program = program._replace(others=program.others & others)
-        elif names := report.find_differences(self._digests):
+            return
+        digests = {module: dict(each) for module, each in self._digests.items()}
+        for module, _, name in (each.rpartition(".") for each in self._ignored):
+            digests.get(module, {})[name] = None
+        if names := report.find_differences(digests):
             raise create_refusal(names)
-        elif self.is_due:
-            self.program = self.program._replace(expected=report.select(self._digests))
+        if self.is_due:
+            self.program = self.program._replace(expected=report.select(digests))
 
 
 class Programs:
