@@ -47,6 +47,8 @@ DEFINITIONS = (FunctionType, type, ModuleType, introspection.Cached)
 _PLAIN_BASES = ("object", "ABC", "Generic", "Protocol", "SimpleNamespace", "Namespace", "_AttributeHolder")
 # The methods of objects that stand for something outside the process, and of lazy ones, which pickling would load.
 _RESOURCE_METHODS = frozenset({"fileno", "close", "aclose", "__del__", "__class__", "_fetch_all"})
+# These store their result in the object at the first use. The last two are those of Django's URL patterns.
+_CACHING_DESCRIPTORS = ("cached_property", "LocaleRegexDescriptor", "LocaleRegexRouteDescriptor")
 _BLANKS = frozenset(map(pickle.dumps, (None, False, 0)))
 
 
@@ -490,7 +492,7 @@ def _find_cached(kind: type, scope: Scope) -> list[str]:
 def list_cached(kind: type) -> set[str]:
     """Return the cached properties of a class."""
     members = (item for base in kind.__mro__ for item in vars(base).items())
-    return {name for name, each in members if type(each).__name__ == "cached_property"}
+    return {name for name, each in members if type(each).__name__ in _CACHING_DESCRIPTORS}
 
 
 def is_constant(value: Any) -> bool:

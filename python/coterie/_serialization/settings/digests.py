@@ -18,6 +18,7 @@ import os
 import pickle
 import re
 import sys
+import weakref
 from collections.abc import Iterable
 from contextvars import ContextVar
 from types import BuiltinFunctionType, FunctionType, ModuleType, SimpleNamespace
@@ -255,7 +256,7 @@ class _Summarizer:
             self._names = {id(each): name for name, each in reversed(self._variables.items())}
         return self._names.get(id(value))
 
-    def _summarize_foreign(self, value: object) -> object:
+    def _summarize_foreign(self, value: object) -> object:  # noqa: PLR0911 - one for each kind of object
         """Summarize an object of which a library manages at least a part."""
         kind = type(value)
         if kind.__module__ in _SHARED_BY_FORK:
@@ -264,6 +265,8 @@ class _Summarizer:
             return None  # a handle, whose state is elsewhere
         if (target := _read_target(value)) is not None:
             return target
+        if (configuration := _read_configuration(value)) is not None:
+            return self._summarize(configuration)
         # A part of a client, such as its pool, changes with each use, except for its address. A factory holds options.
         if self._nesting and _has_identity(value) and not callable(value):
             return self._summarize(read_namespace(value).get("url"))
@@ -306,6 +309,22 @@ def _read_target(value: Any) -> object:
     if name_kind(value) == "sqlite3.Connection":
         return [row[2] for row in value.execute("pragma database_list") if row[2]]
     return value.dsn if name_kind(value) == "psycopg2.extensions.connection" else None
+
+
+def _read_configuration(value: Any) -> object:
+    """Return what the program has put into an object that also holds addresses or a cache among its public attributes."""
+    kinds = {f"{each.__module__}.{each.__name__}" for each in type(value).__mro__}
+    if "jinja2.environment.Environment" in kinds:
+        return vars(value) | {"cache": None}
+    if "django.dispatch.dispatcher.Signal" in kinds:
+        receivers = [entry[1] for entry in value.receivers]
+    elif "blinker.base.Signal" in kinds:
+        receivers = list(value.receivers.values())
+    else:
+        return None
+    # The order of the receivers follows that of the imports.
+    alive = (each() if isinstance(each, weakref.ref) else each for each in receivers)
+    return sorted(name_kind(getattr(each, "__func__", each)) for each in alive if each is not None)
 
 
 def _read_options(value: object) -> dict[str, Any]:

@@ -77,6 +77,47 @@ def look(): return session.scalar(sa.text("select 1"))
     assert outputs == ("1 1\nshop.session\n", "")
 
 
+@pytest.mark.parametrize(
+    "library",
+    [
+        pytest.param("django.dispatch", marks=pytest.mark.requires(package="django")),
+        pytest.param("blinker", marks=pytest.mark.requires(package="blinker")),
+    ],
+)
+def test_a_signal_differs_only_if_its_receivers_do(tmp_path, library):
+    shop = f"from {library} import Signal\npaid = Signal()\ndef look(*_, **__): return 1\npaid.connect(look)"
+    main = "shop.paid.send(None)\nprint(run())\nshop.paid.connect(attempt)\nprint(attempt())"
+    outputs = run_program(
+        tmp_path, "joblib", f"import shop\nfrom shop import look\n{ATTEMPT}", main, shop=shop
+    )
+    assert outputs == ("1\nshop.paid\n", "")
+
+
+@pytest.mark.requires(package="django")
+def test_djangos_urls_may_be_resolved(tmp_path):
+    shop = """
+from django.urls import path, re_path, reverse
+def look(): return reverse("a", __name__)
+urlpatterns = [path("a", look, name="a"), re_path("^b", look)]
+"""
+    main = "import django.conf\ndjango.conf.settings.configure(USE_I18N=False)\nprint(look(), run())"
+    assert run_program(tmp_path, "joblib", "from shop import look", main, shop=shop) == ("/a /a\n", "")
+
+
+@pytest.mark.requires(package="jinja2")
+def test_templates_may_be_rendered_but_not_exchanged(tmp_path):
+    shop = """
+import jinja2
+pages = jinja2.Environment(loader=jinja2.DictLoader({"a": "1"}), extensions=["jinja2.ext.do"])
+def look(): return pages.get_template("a").render()
+"""
+    main = "print(look(), run())\nshop.pages.loader.mapping['a'] = '2'\nprint(attempt())"
+    outputs = run_program(
+        tmp_path, "joblib", f"import shop\nfrom shop import look\n{ATTEMPT}", main, shop=shop
+    )
+    assert outputs == ("1 1\nshop.pages\n", "")
+
+
 def test_a_module_that_workers_do_not_import_may_differ(tmp_path):
     main = "import other\nother.RATE = 2\nprint(run())"
     assert run_program(tmp_path, "joblib", "def look(): return 1", main, other="RATE = 1") == ("1\n", "")
