@@ -223,10 +223,6 @@ class ModuleMerge(Merge):
             return own
         return super().add(wanted, own, earlier, path)
 
-    def needs_warning(self) -> bool:
-        """Return whether the obstacles are worth a warning."""
-        return True
-
     def _is_own_state(self, wanted: Description, own: Any, earlier: Description | None, path: Path) -> bool:  # noqa: ARG002 - subclasses need them
         return False
 

@@ -248,24 +248,27 @@ class Receiver:
         return earlier._replace(parts=parts)
 
     def _apply_library(self, name: str, values: dict[str, Description]) -> None:
-        accessor = ACCESSORS[name]
-        describer = Describer(self._snapshot.scope)
         changed = values
         try:
-            present = {
-                key: describer.describe_copy(each) for key, each in accessor.read(sys.modules[name]).items()
-            }
-            earlier = self._libraries.get(name, present)
+            earlier = self._libraries[name] if name in self._libraries else self._read_library(name)
             changed = {key: each for key, each in values.items() if not each.equals(earlier.get(key))}
             if copies := {key: pickle.loads(each.pickled) for key, each in changed.items() if each.pickled}:
-                accessor.write(sys.modules[name], copies)
-            left_out = changed.keys() - copies.keys() - accessor.read(sys.modules[name]).keys()
+                ACCESSORS[name].write(sys.modules[name], copies)
+            # Django loads its settings at the first write, so only now does this process have its own values.
+            own = self._read_library(name)
+            left_out = {key for key in changed.keys() - copies.keys() if not values[key].equals(own.get(key))}
         except Exception:  # noqa: BLE001 - whatever the library raises
             left_out = set(changed)
-        self._libraries[name] = values
+        # What is left out is looked at again, because an initializer may set it.
+        self._libraries[name] = {key: each for key, each in values.items() if key not in left_out}
         self._obstacles.pop(name, None)
         if left_out:
             self._report(name, [(key,) for key in left_out])
+
+    def _read_library(self, name: str) -> dict[str, Description]:
+        describer = Describer(self._snapshot.scope)
+        values = ACCESSORS[name].read(sys.modules[name])
+        return {key: describer.describe_copy(each) for key, each in values.items()}
 
     def _report(self, module: str, obstacles: list[Path]) -> None:
         names = ", ".join(sorted({f"{module}.{path[0]}" for path in obstacles}))

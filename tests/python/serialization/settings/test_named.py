@@ -351,3 +351,37 @@ def test_a_pool_refuses_a_held_sentinel_that_has_taken_the_name_of_another(tmp_p
     output, _ = run_program(tmp_path, "joblib", "import marks", main, marks=marks)
     assert "both marks.CURRENT and marks.NEW" in output
     assert output.endswith("\nTrue\n")
+
+
+@pytest.mark.slow
+@pytest.mark.requires(package="django")
+def test_a_librarys_option_that_cannot_be_copied_is_refused(runner, tmp_path):
+    look = "def look():\n from django.conf import settings\n return settings.RATE"
+    main = """
+        os.environ["DJANGO_SETTINGS_MODULE"] = "site_settings"
+        from django.conf import settings
+        settings.RATE += 1
+        print(run(settings=[]))
+        settings.SINK = threading.Lock()
+        try: run(settings=[])
+        except Exception as error: print(error)
+    """
+    site = "RATE = 1\nSINK = None\nLOCKS = {'a': threading.Lock()}"
+    output, _ = run_program(tmp_path, runner, look, main, site_settings=site)
+    assert output.startswith("2\n")
+    assert "cannot get a copy of django.conf.SINK." in output
+
+
+@pytest.mark.slow
+@pytest.mark.requires(package="django")
+def test_an_initializer_may_set_a_librarys_option_that_cannot_be_copied(runner, tmp_path):
+    shop = """
+from django.conf import settings
+def begin(): settings.SINK = threading.Lock()
+def look(): return settings.SINK.locked()
+"""
+    main = "os.environ['DJANGO_SETTINGS_MODULE'] = 'conf'\nbegin()\nprint(run())"
+    outputs = run_program(
+        tmp_path, runner, "from shop import begin, look", main, shop=shop, conf="SINK = None"
+    )
+    assert outputs == ("False\n", "")
