@@ -16,11 +16,9 @@ import functools
 import io
 import numbers
 import operator
-import os
 import pickle
 import sys
 import threading
-import weakref
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -38,13 +36,13 @@ from joblib.parallel import (  # type: ignore[import-untyped]
 )
 
 from coterie._base.system import refuse_on_windows
-from coterie._base.system.libraries import maps_deleted_file
 from coterie._base.warning import warn_caller
 from coterie._distributed import choice
 from coterie._pool import cpus
 from coterie._pool.copies import Key, SharedCopies
 from coterie._pool.executor import as_in_futures
 from coterie._pool.functions import Dumper
+from coterie._pool.mapped_files import find_file
 from coterie._pool.pool import Pool, runtime_of
 from coterie._pool.results import AsyncResult
 from coterie._pool.reusable import Settings, Workers, idle
@@ -121,7 +119,6 @@ class _MappedFiles:
         # The large arrays that were already sent. They are not checked for changes again, because joblib's
         # own backends also assume that an array does not change during a joblib call.
         self.sent: set[Key] = set()
-        self._unlinked: dict[int, bool] = {}
         # The manager starts a process that removes the files after a crash, so create it only for files.
         self._directories = TemporaryResourcesManager(temp_folder) if wants_files else None
         reducers, _ = get_memmapping_reducers(
@@ -147,7 +144,7 @@ class _MappedFiles:
                 if array.nbytes > self._largest and not array.dtype.hasobject:
                     return reduce(array)
             # Changes to a copy-on-write mapping (mode "c") are not in its file, so workers cannot map that file.
-            elif mapped.mode != "c" and mapped.filename is not None and not self._is_unlinked(mapped):
+            elif mapped.mode != "c" and find_file(mapped) is not None:
                 is_fortran = mapped.ndim > 1 and mapped.flags.f_contiguous
                 is_in_order = array.flags.f_contiguous if is_fortran else array.flags.c_contiguous
                 # joblib's reducer scrambles a view whose memory order differs from the file's, or that has negative
@@ -159,14 +156,6 @@ class _MappedFiles:
             return shared or array.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
 
         return chosen
-
-    def _is_unlinked(self, mapped: Any) -> bool:
-        """Return whether the path of an ``np.memmap`` no longer leads to its file. Only Linux detects a replaced file."""
-        if id(mapped) not in self._unlinked:
-            is_deleted = maps_deleted_file(mapped.ctypes.data)
-            self._unlinked[id(mapped)] = is_deleted or not os.path.exists(mapped.filename)  # noqa: PTH110 - the file name is already a str
-            weakref.finalize(mapped, self._unlinked.pop, id(mapped), None)
-        return self._unlinked[id(mapped)]
 
     def dump(self, call: Callable[[], object]) -> tuple[bytes, list[pickle.PickleBuffer]]:
         """Return the pickle of a call, and separately the buffers of its in-memory arrays."""

@@ -75,7 +75,7 @@ def reduce_mapped(array: Array, mapped: Any, reduce_copy: Callable[[Array], Redu
 
 def reduce_to_file(array: Array, mapped: Any) -> Reduced | None:
     """Reduce a view of `mapped` to its position in the file; return None if no path leads to that file."""
-    if not array.nbytes or array.dtype.hasobject or (file_id := _find_file(mapped)) is None:
+    if not array.nbytes or array.dtype.hasobject or (file_id := find_file(mapped)) is None:
         return None
     order = "F" if mapped.flags.fnc else "C"
     region = (os.fspath(mapped.filename), file_id, mapped.dtype, mapped.offset, mapped.shape, order)
@@ -83,7 +83,7 @@ def reduce_to_file(array: Array, mapped: Any) -> Reduced | None:
     return _open_view, (region, type(array), array.shape, array.dtype, start, array.strides)
 
 
-def _find_file(mapped: Any) -> _FileId | None:
+def find_file(mapped: Any) -> _FileId | None:
     """Return the id of a memory map's file, unless that file has been deleted, renamed or replaced."""
     if mapped.filename is None:
         return None

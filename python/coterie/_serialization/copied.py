@@ -7,6 +7,7 @@ copied: see `constants`. A definition that cannot be copied is refused unless th
 from __future__ import annotations
 
 import io
+import sys
 from abc import ABCMeta
 from types import FunctionType, SimpleNamespace
 from typing import Any, cast
@@ -14,6 +15,7 @@ from typing import Any, cast
 from coterie._base.borrowed import stdlib
 from coterie._serialization import by_value, introspection
 from coterie._serialization.namespaces import WorkerNamespace
+from coterie._serialization.reducing import Reducers
 from coterie._serialization.settings.constants import Constants
 from coterie._serialization.settings.descriptions import refuse_object
 from coterie._serialization.settings.digests import Digests, digest_module, find_differences
@@ -65,11 +67,12 @@ class CopiedNamespace(WorkerNamespace):
         attempt = _Attempt(self._imported)
         # multiprocessing's reducers would let all workers share one connection.
         refused = [io.TextIOWrapper, *(kind for kind in stdlib.REDUCERS if hasattr(kind, "fileno"))]
+        reducers: Reducers = dict.fromkeys(refused, refuse_object)
+        if memmap := getattr(sys.modules.get("numpy"), "memmap", None):
+            reducers = {**reducers, memmap: lambda _: (tuple, ())}  # its file may be larger than the RAM
         nowhere = cast("io.BytesIO", SimpleNamespace(write=lambda _: None))
         try:
-            by_value.Pickler(nowhere, attempt, lambda _: False, dict.fromkeys(refused, refuse_object)).dump(
-                thing
-            )
+            by_value.Pickler(nowhere, attempt, lambda _: False, reducers).dump(thing)
         except Exception as error:  # noqa: BLE001 - whatever a user's class raises
             self._is_copied[thing] = False
             functions = filter(introspection.is_of_main, introspection.reached(thing)[0])

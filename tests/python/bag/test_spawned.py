@@ -42,6 +42,7 @@ def test_a_function_that_uses_a_connection_gets_the_workers_own_unless_a_global_
     output = output_of(tmp_path / "script.py")
     assert output.startswith("True\nport cannot be sent to the workers with its globals")
     assert "other values to __main__.OFFSET:" in output
+    assert output.endswith("\nTrue\n")
 
 
 def test_a_sentinel_that_the_script_has_imported_keeps_its_identity(tmp_path: Path) -> None:

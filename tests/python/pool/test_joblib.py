@@ -164,6 +164,18 @@ def test_a_mapped_file_that_was_deleted_or_replaced_arrives_as_it_is_here(is_rep
 
 
 @pytest.mark.slow
+@pytest.mark.unix("open files")
+def test_a_mapped_file_that_is_renamed_between_calls_arrives_as_it_is_here(tmp_path):
+    np.save(tmp_path / "a.npy", np.arange(4))
+    mapped = np.load(tmp_path / "a.npy", mmap_mode="r")
+    with joblib.Parallel() as parallel:
+        assert parallel([joblib.delayed(np.sum)(mapped)]) == [6]
+        (tmp_path / "a.npy").rename(tmp_path / "b.npy")
+        np.save(tmp_path / "a.npy", np.zeros(4, int))
+        assert parallel([joblib.delayed(np.sum)(mapped)]) == [6]
+
+
+@pytest.mark.slow
 def test_arrays_are_mapped_from_files_when_joblib_is_told_so(tmp_path: Path) -> None:
     with joblib.Parallel(max_nbytes=100, temp_folder=str(tmp_path)) as parallel:
         arrays = [np.zeros(10), np.zeros(100)]

@@ -92,11 +92,6 @@ if sys.platform == "win32":
         return paths
 
 
-def maps_deleted_file(address: int) -> bool:
-    """Return whether Linux lists the file that is mapped at `address` as deleted."""
-    return (mapped_path(address) or "").endswith(" (deleted)")
-
-
 def mapped_path(address: int) -> str | None:
     """Return the current path of the file that is mapped at `address`, as Linux lists it; None on other systems."""
     if sys.platform == "linux":

@@ -63,7 +63,7 @@ def choose_starter(
         if options.peer.copies_script:
             from coterie._serialization.copied import CopiedNamespace  # cloudpickle loads slowly
 
-            starter.main = CopiedNamespace(starter.main)
+            starter.main = CopiedNamespace(starter.main, is_compared=options.settings is True)
         return starter
     context: Any = options.context or multiprocessing.get_context("fork")
     name = options.name or context.Process.__name__.replace("Process", kind)

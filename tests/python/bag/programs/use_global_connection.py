@@ -22,3 +22,4 @@ if __name__ == "__main__":
             bag.from_sequence([0]).map(port).compute(processes=1)
         except ConfigError as error:
             print(error)
+        print(bag.from_sequence([0]).map(port).compute(processes=1, settings=[]) != [port(0)])
