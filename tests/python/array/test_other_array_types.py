@@ -482,12 +482,38 @@ def test_a_quantity_is_accepted_where_its_unit_is_kept_or_may_not_matter(kind):
     assert da.sum(angles / angles[0]).compute() == 1
     for name in WITHOUT_UNIT:
         assert_values(da.compute(*leaves(getattr(da, name)(angles))), leaves(getattr(np, name)(numbers)))
-    with pytest.warns(RuntimeWarning, match="to_value"):
-        assert da.from_array(angles).tolist() == [90, 0]
-    with pytest.warns(RuntimeWarning, match="to_value"):
-        assert da.ones(1).map_blocks(REFUSED[kind], dtype=float).compute(scheduler="sync") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", kinds(["astropy", "pint"]))
+@pytest.mark.parametrize(
+    "use",
+    [
+        da.from_array,
+        da.asarray,
+        lambda angles: da.from_array([angles, angles]),
+        lambda angles: da.concatenate([angles, angles]),
+        lambda angles: da.full(2, angles[0]),
+        lambda angles: da.linspace(angles[0], angles[1]),
+        lambda angles: da.ma.filled(da.ma.masked_less(da.arange(2.0), 1), angles[0]),
+        lambda angles: da.ones(2).map_blocks(lambda block: block * angles, dtype=float).compute(),
+        lambda angles: xr.DataArray(angles).chunk(1, chunked_array_type="coterie"),
+    ],
+)
+def test_a_unit_is_never_dropped(kind, use):
     with pytest.raises(TypeError, match="to_value"):
-        da.concatenate([angles, angles])
+        use(REFUSED[kind](np.array([90.0, 0.0])))
+
+
+@pytest.mark.requires(package="astropy")
+@pytest.mark.slow
+def test_a_table_is_refused_only_if_it_would_lose_a_mask_or_a_unit():
+    from astropy import table, units  # noqa: PLC0415
+
+    for column in (table.MaskedColumn([1, 2], mask=[False, True]), [1, 2] * units.km):
+        with pytest.raises(TypeError, match="one column at a time"):
+            da.from_array(table.QTable({"a": column}))
+    assert da.from_array(table.QTable({"a": [1, 2]}))["a"].sum().compute() == 3
 
 
 def test_a_ufunc_leaves_sparse_delayed_and_unaligned_operands_to_their_libraries():
@@ -504,10 +530,10 @@ def test_a_ufunc_returns_an_array_if_labeled_operands_broadcast_by_position():
     assert anomaly.rechunk(-1).compute().tolist() == [[-1, -1], [1, 1]]
 
 
-def test_a_subclass_with_its_own_ufuncs_gets_a_warning():
+def test_a_subclass_with_its_own_ufuncs_is_refused():
     kind = type("Logged", (np.ndarray,), {"__array_ufunc__": lambda *_: NotImplemented})
-    with pytest.warns(RuntimeWarning, match="without the subclass"):
-        assert da.sum(np.ones(2).view(kind)).compute() == 2
+    with pytest.raises(TypeError, match="without the subclass"):
+        da.sum(np.ones(2).view(kind))
 
 
 def test_comparing_bytes_with_text_is_refused():

@@ -67,7 +67,7 @@ def joined(
     The blocks must have those lengths of the `declared` chunks that are known.
     """
     for index in np.ndindex(blocks.shape):
-        check_plain(blocks[index], f"the result of {name}", may_drop_unit=True)
+        check_plain(blocks[index], f"the result of {name}")
         check_unmasked(blocks[index], dtype, name)
         blocks[index] = block = np.asarray(blocks[index])
         if block.ndim == len(declared) > 0:

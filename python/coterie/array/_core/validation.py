@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import inspect
 import math
-import warnings
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
@@ -14,48 +13,41 @@ from coterie.array._core.base import Array
 from coterie.array._core.types import DType, NDArray
 
 
-def check_plain(thing: Any, what: str = "an input", *, may_drop_unit: bool = False) -> None:
-    """Raise TypeError for an array whose elements would mean something else in a plain NumPy array; warn if they might.
-
-    `may_drop_unit` is for a program that asks for the conversion, and so may keep track of the unit itself.
-    """
+def check_plain(thing: Any, what: str = "an input") -> None:
+    """Raise TypeError for an array whose elements would mean something else in a plain NumPy array."""
     if type(thing) is np.ndarray or isinstance(thing, Array):
         return
     if isinstance(thing, np.ma.MaskedArray):
         thing = np.ma.getdata(thing)
     elif is_from(thing, *borrowed_xarray.LABELED_ARRAYS):
         thing = borrowed_xarray.data_of(getattr(thing, "variable", thing))
-    if (loss := _find_loss(thing, may_drop_unit)) is not None:
+    if (remedy := _remedy_for(thing)) is not None:
         kind = f"{type(thing).__module__.partition('.')[0]}.{type(thing).__name__}"
-        message = f"{what} is a {kind}, but chunks can only be plain NumPy arrays; {loss.remedy}"
-        if loss.is_refused:
-            raise TypeError(message)
-        warnings.warn(message, RuntimeWarning, stacklevel=1)
+        raise TypeError(f"{what} is a {kind}, but chunks can only be plain NumPy arrays; {remedy}")
 
 
-class _Loss(NamedTuple):
-    """What to use in place of an array that cannot be a chunk, and whether going on would give wrong results."""
-
-    remedy: str
-    is_refused: bool = True
-
-
-def _find_loss(thing: Any, may_drop_unit: bool) -> _Loss | None:
+def _remedy_for(thing: Any) -> str | None:
+    """Return what to use in place of an array that cannot be a chunk; None if it can be one."""
     kind: Any = type(thing)
     has_own_ufuncs = isinstance(thing, np.ndarray) and kind.__array_ufunc__ is not np.ndarray.__array_ufunc__
     if has_own_ufuncs and np.any(getattr(thing, "mask", False)):
-        return _Loss("use np.ma.array(np.asarray(x), mask=x.mask)")
+        return "use np.ma.array(np.asarray(x), mask=x.mask)"
     if has_unit(thing):
         remedy = "use the numbers in a unit of your choice: x.to_value(unit), or with pint x.m_as(unit)"
         unit = getattr(thing, "unit", getattr(thing, "units", None))
-        return None if str(unit) in ("", "dimensionless") else _Loss(remedy, not may_drop_unit)
+        return None if str(unit) in ("", "dimensionless") else remedy
     if hasattr(kind, "nnz"):
-        return _Loss("make each chunk dense, by toarray() or todense(), or keep the array in dask.array")
+        return "make each chunk dense, by toarray() or todense(), or keep the array in dask.array"
     if is_from(thing, "astropy.nddata") and np.any(getattr(thing, "mask", False)):
-        return _Loss("use np.asanyarray(x), which keeps the mask, or x.data")
-    if has_own_ufuncs:
-        return _Loss("use np.asarray(x) if the numbers mean the same without the subclass", is_refused=False)
-    return _Loss("use one column at a time, as in x['name']") if _encoded_columns(thing) else None
+        return "use np.asanyarray(x), which keeps the mask, or x.data"
+    # A subclass has its own arithmetic for a reason, such as a unit. A mask that hides nothing is harmless.
+    if has_own_ufuncs and not is_from(thing, "astropy.utils.masked"):
+        return "use np.asarray(x) if the numbers mean the same without the subclass"
+    columns = thing.itercols() if is_from(thing, "astropy.table.table") else ()
+    has_special_column = any(np.ma.is_masked(column) or _remedy_for(column) for column in columns)
+    return (
+        "use one column at a time, as in x['name']" if has_special_column or _encoded_columns(thing) else None
+    )
 
 
 def is_from(thing: object, *modules: str) -> bool:
@@ -143,7 +135,7 @@ class ShapeError(ValueError):
 
 def fitting(block: Any, shape: tuple[int, ...], name: str, remedy: str = REMEDY) -> NDArray:
     """Reshape a block that a function returned to the declared shape. Axes of length one may be added or dropped."""
-    check_plain(block, f"the result of {name}", may_drop_unit=True)
+    check_plain(block, f"the result of {name}")
     # A traced function returns a lazy array, which must not be computed.
     block = block if isinstance(block, Array) else np.asanyarray(block)
     if block.shape == shape:

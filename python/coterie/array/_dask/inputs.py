@@ -62,7 +62,7 @@ def from_dask(x: Any, *, is_implicit: bool = False, fill_value: object = None) -
         x = dask.array.from_delayed(dask.delayed(x), (), x.dtype)
     # This also copies a Dask array, because a later assignment to it must not change the result.
     x = dask_dataframe.with_ordered_shuffles(x) if is_dask_array(x) else dask_dataframe.to_array(x)
-    check_plain(borrowed_dask.meta_of(x), may_drop_unit=not is_implicit)
+    check_plain(borrowed_dask.meta_of(x))
     if has_masked_chunks(x):
         from dask.array import ma
 
