@@ -24,7 +24,7 @@ from coterie._serialization.settings.identities import LinkingDescriber
 from coterie._serialization.settings.merging import is_refillable
 from coterie.exceptions import ConfigError
 
-#: The argument `settings`: whether to find the settings automatically, or their names.
+#: The argument `settings`: whether workers compare the globals, or the names of those that they get.
 Selection = bool | tuple[str, ...]
 
 
