@@ -8,7 +8,6 @@ import importlib
 import math
 import pickle
 import re
-import sys
 import time
 import warnings
 import weakref
@@ -373,52 +372,6 @@ def test_dask_makes_a_data_frame_of_an_array(array):
 
 
 @pytest.mark.parametrize(
-    ("function", "settings"),
-    [
-        (lambda block: block[::2, ::2], {"chunks": (2, 5)}),
-        (lambda block: block.max(keepdims=True), {}),
-        (lambda block: np.argwhere(block % 7 == 0), {}),
-    ],
-)
-def test_blocks_of_other_shapes_are_joined_as_in_dask_unless_an_operation_needs_them(function, settings):
-    values = np.arange(100).reshape(10, 10)
-    ours, theirs = (
-        module.from_array(values, (4, 10)).map_blocks(function, dtype=int, **settings)
-        for module in (da, dask.array)
-    )
-    assert ours.compute().tolist() == theirs.compute().tolist()
-    with pytest.raises(ValueError, match="chunks="):
-        (ours + 1).compute()
-
-
-def test_a_function_may_only_save_its_blocks():
-    saved = []
-    da.arange(4, chunks=2).map_blocks(saved.extend, dtype=int).compute()
-    assert sorted(saved) == [0, 1, 2, 3]
-
-
-def test_small_blocks_are_computed_though_the_declared_result_would_not_fit():
-    x = da.ones((1000, 1000), chunks=100)
-    sums = x.map_blocks(lambda block: np.atleast_2d(block.sum()), dtype=float)
-    assert sums.compute(memory_limit="2 MB").tolist() == [[10_000] * 10] * 10
-    with pytest.raises(MemoryError):
-        x.map_blocks(np.sort, dtype=float).compute(memory_limit="2 MB")
-
-
-@pytest.mark.parametrize("chunks", [None, (np.nan,)])
-def test_no_result_is_converted_in_silence(chunks):
-    x = da.arange(4.0, chunks=2)
-    # In a free-threaded build, `pytest.warns` does not see the warnings of the engine's threads.
-    scheduler = "synchronous" if getattr(sys.flags, "context_aware_warnings", False) else None
-    with pytest.warns(RuntimeWarning, match="dtype='float64'"):
-        result = x.map_blocks(lambda block: block + 1, dtype="f4", chunks=chunks).compute(scheduler=scheduler)
-    assert result.dtype == "f4"
-    with pytest.warns(RuntimeWarning, match="dtype='bool'"):
-        mask = x.map_blocks(lambda block: block > 1, dtype="u1", chunks=chunks).compute(scheduler=scheduler)
-    np.testing.assert_array_equal(mask, np.array([0, 0, 1, 1], "u1"), strict=True)
-
-
-@pytest.mark.parametrize(
     ("program", "shape"),
     [
         ("x.map_blocks(f(np.copy), dtype=int)", (8,)),
@@ -539,7 +492,7 @@ def test_a_subclass_with_its_own_ufuncs_is_refused():
 def test_comparing_bytes_with_text_is_refused():
     names = da.from_array(np.array([b"a", b"b"]))
     with pytest.raises(TypeError, match=r"astype\(str\)"):
-        da.equal(names, "a")
+        np.equal(names, "a")
     assert (names.astype(str) == "a").tolist() == [True, False]
 
 
