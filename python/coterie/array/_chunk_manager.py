@@ -19,7 +19,7 @@ import coterie.array as da
 from coterie._base.borrowed import xarray as borrowed_xarray
 from coterie._base.warning import warn_caller
 from coterie.array import core
-from coterie.array._core import calls, chunking, memory
+from coterie.array._core import calls, chunking
 from coterie.array._core.base import state_of
 from coterie.array._core.expressions import Memory, last_operation
 from coterie.array._core.types import AxisLike, Chunks, ChunksLike, DTypeLike, NDArray
@@ -160,7 +160,6 @@ class ChunkManager(ChunkManagerEntrypoint[Any]):
         xarray_hooks.install()
         if foreign.is_dask_array(data):
             return da.from_dask(data).rechunk(chunks)
-        settings.setdefault("copy", memory.needs_copy(data))
         return da.from_array(data, chunks, **settings)
 
     def map_blocks(self, func: Callable[..., object], *args: Any, **settings: Any) -> da.Array:

@@ -40,11 +40,6 @@ def distinct(array: NDArray) -> NDArray:
     return array[(*(slice(None) if stride else slice(1) for stride in array.strides), ...)]
 
 
-def needs_copy(thing: object) -> bool:
-    """Whether to copy an operand because its owner may change it later. Mapped files are exempt: they may be huge."""
-    return isinstance(thing, np.ndarray) and getattr(thing, "filename", None) is None
-
-
 def from_numpy(x: NDArray, chunks: ChunksLike = "auto", copy: bool | None = False) -> Array:
     """Create an array that borrows the memory of a NumPy array, or has a copy of it. For `copy`, see `snapshot`."""
     if isinstance(x, np.ma.MaskedArray):
