@@ -6,12 +6,18 @@ import cmath
 import decimal
 import numbers
 import re
+from collections.abc import Iterable
 from typing import Any
 
 # Matches a date of three numbers that does not start with a year of four digits.
 _SHORT_DATE = re.compile(r"(?<![\d:./-])(\d\d?)([./ -])(\d\d?)\2(\d{4}|\d\d)(?![\d:])")
 _MONTHS = 12
 _DAYS = 31
+# Matches a time without a date.
+_TIME = re.compile(r"\s*\d\d?:[\d:.]+\s*[A-Za-z]*\s*([+-][\d:]+)?")
+# The first number that has the eight digits of 20240131.
+_EIGHT_DIGITS = 10**7
+_PER_SECOND = {"s": 1, "ms": 10**3, "us": 10**6, "ns": 10**9}
 
 
 def cast_column(values: Any, dtype: Any) -> Any:
@@ -34,6 +40,8 @@ def cast_column(values: Any, dtype: Any) -> Any:
         error.add_note(f"This is in the column {values.name!r}: {remedy}.")
         raise
     is_date = target.kind == "M" or isinstance(target, pd.PeriodDtype)
+    if target.kind == "M" and (unit := re.search(r"\[([mun]s)\b", str(target))):
+        check_unit(values.dropna(), unit[1], f"in the column {values.name!r}")
     rows = zip(
         values.tolist(), converted.tolist(), values.isna().tolist(), converted.isna().tolist(), strict=True
     )
@@ -56,6 +64,16 @@ def cast_column(values: Any, dtype: Any) -> Any:
     return converted
 
 
+def check_unit(values: Iterable[Any], unit: str, place: str) -> None:
+    """Refuse large numbers that all become times in January 1970, as seconds do if they are read as milliseconds."""
+    largest = max((abs(value) for value in values if isinstance(value, numbers.Real)), default=0)
+    if _EIGHT_DIGITS <= largest < _DAYS * 86400 * _PER_SECOND[unit]:
+        raise ValueError(
+            f"{place}, {largest!r} would be read as {unit} and become a time in January 1970: convert the numbers "
+            "to datetimes with map() first"
+        )
+
+
 def _is_ambiguous(date: str) -> bool:
     """Return whether the day of a date could also be its month or its year."""
     if not (match := _SHORT_DATE.search(date)):
@@ -69,6 +87,10 @@ def _is_ambiguous(date: str) -> bool:
 def _is_same(old: Any, new: Any, dtype: Any) -> bool:
     if dtype.kind in "iu" and isinstance(old, (str, bytes)):
         return bool(decimal.Decimal(old if isinstance(old, str) else old.decode()) == new)
+    if dtype.kind == "b" and isinstance(old, str):
+        return bool(new) and old.lower() == "true"
+    if dtype.kind == "S" and isinstance(new, bytes):
+        return new == (old if isinstance(old, bytes) else str(old).encode())
     if dtype.kind in "biu":
         return bool(old == new)
     if dtype.kind not in "fc":
@@ -89,4 +111,7 @@ def _is_same_time(old: Any, new: Any, kind: str) -> bool:
     if kind == "m":
         return bool(pd.Timedelta(old) == new)
     before, after = pd.Timestamp(old), pd.Timestamp(new)
+    # For a text without a date, pandas takes today. For one without a year, it takes the year 1.
+    if isinstance(old, str) and (_TIME.fullmatch(old) or (before.year == 1 and "0001" not in old)):
+        return False
     return bool(before == (after.tz_localize(None) if before.tz is None else after))

@@ -26,6 +26,8 @@ _SAMPLE = 100
 _CELL = 1 << 27
 # Matches a cell that is a number, a date or a time.
 _NUMBER = re.compile(r"\W*\d[\d\W]*")
+# Matches a cell that stands for a missing number.
+_MISSING = re.compile(r"\W*(n\W?a|nan|null|none)?\W*", re.IGNORECASE)
 
 
 class Format(NamedTuple):
@@ -252,9 +254,16 @@ class _Table:
         if any(_NUMBER.fullmatch(str(name)) for name in self.rows[at]):
             return None
         above, line, below = self.starts[at - 1 : at + 2]
-        if line - above > 1 == below - line and (at == 1 or max(widths[:at]) == 1):
-            return line
-        return line if max(widths[:at]) == 1 and self._names_numbers(at) else None
+        is_narrow = max(widths[:at]) == 1
+        is_apart = line - above > 1 == below - line and (at == 1 or is_narrow)
+        if self._names_numbers(at):
+            return line if is_narrow or is_apart else None
+        # A blank line may also follow a header whose rows have extra cells.
+        return line if is_apart and not self._is_prose(at) and (is_narrow or self._is_prose(0)) else None
+
+    def _is_prose(self, at: int) -> bool:
+        """Return whether a space follows a delimiter in a row, as in `Sales, 2026`."""
+        return f"{self.dialect.get('delimiter', ',')} " in self._head[self.starts[at]]
 
     def _names_numbers(self, at: int) -> bool:
         """Return whether a row has no numbers, but stands above a column of numbers."""
@@ -269,8 +278,11 @@ class _Table:
         if len(self.rows) < 3 or _filled(self.rows[1]) < self.width or not self._names_numbers(1):
             return False
         first, second, third = self.starts[:3]
-        space = f"{self.dialect.get('delimiter', ',')} "
-        is_prose = space in self._head[first] and space not in self._head[second]
+        if any(_NUMBER.fullmatch(str(cell)) for cell in self.rows[0]) and not any(
+            _MISSING.fullmatch(str(cell)) for cell in self.rows[1][: self.width]
+        ):
+            return True
+        is_prose = self._is_prose(0) and not self._is_prose(1)
         return is_prose or _filled(self.rows[0]) < self.width or second - first > 1 == third - second
 
     def header_behind_title(self, chosen: _Table) -> int | None:

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, TypeVar, cast
 
 from coterie._distributed import graph
 from coterie._pool.progress import Watcher
-from coterie.bag import _bundles as bundles, _csv, _delayed, _elements as each, _tasks as tasks
+from coterie.bag import _bundles as bundles, _delayed, _elements as each, _tasks as tasks
 from coterie.bag._explained import operation
 from coterie.bag._local import Run
 from coterie.bag._plans import even_cuts
@@ -332,7 +332,7 @@ def _may_report(expression: Expression) -> bool:
     """Return whether an expression may skip elements, or warn."""
     return type(expression) is Call and (
         "skips" in expression.kwds
-        or expression.function in (_csv.rows, _delayed.run)
+        or expression.function is _delayed.run
         or any(map(_may_report, (*expression.args, *expression.kwds.values())))
     )
 

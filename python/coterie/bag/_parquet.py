@@ -14,6 +14,7 @@ from urllib.parse import unquote
 
 from coterie._base.address import without_password
 from coterie._base.contexts import contextmanager
+from coterie.bag._casts import check_unit
 from coterie.bag._compression import decompressed, without_ending
 from coterie.bag._drafts import draft_of
 from coterie.bag._storage import Options, opened
@@ -31,6 +32,7 @@ _TAIL = 1 << 18
 _MAGIC = b"PAR1"
 # The largest numbers that do not round to infinity.
 _FLOAT_MAX = {"halffloat": 65519.99, "float": 3.4028235677973366e38}
+_LAST_DAY = (dt.date.max - dt.date(1970, 1, 1)).days
 _NULL = "__HIVE_DEFAULT_PARTITION__"
 
 
@@ -189,7 +191,11 @@ def _check_exact(values: Iterable[Any], kind: DataType) -> None:
     """Refuse values that pyarrow would silently truncate, such as 1.7 as an integer, or a time as a date."""
     types = arrow().types
     given = [value for value in values if value is not None]
-    # Integers need no check, because pyarrow either stores them exactly or rejects them.
+    if types.is_timestamp(kind) or types.is_date64(kind):
+        check_unit(given, getattr(kind, "unit", "ms"), f"as {kind}")
+    elif types.is_date32(kind) and any(type(value) is int and value > _LAST_DAY for value in given):
+        raise ValueError(f"as {kind}, a number counts days since 1970, and would be after the year 9999")
+    # Other integers need no check, because pyarrow either stores them exactly or rejects them.
     values = [value for value in given if type(value) is not int]
     _check_kinds(values, len(values) < len(given), kind)
     if types.is_struct(kind):

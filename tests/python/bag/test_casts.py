@@ -34,6 +34,11 @@ def cast(values, dtype):
         (["13.02.2024", "1.2.2024 10:00"], "datetime64[ns]"),
         (["01/02/2024"], "period[D]"),
         (["24/01/31"], "datetime64[ns]"),
+        ([20240131], "datetime64[ns]"),
+        ([1.7e9, None], "datetime64[ms, UTC]"),
+        (["12:30"], "datetime64[ns]"),
+        (["Jan 5 10:00:00"], "datetime64[s]"),
+        (["abcdef"], "S3"),
         ([pd.Timestamp("2024-01-02 10:00:00.5")], "datetime64[s]"),
         ([dt.timedelta(seconds=1.5)], "timedelta64[s]"),
         pytest.param(
@@ -62,6 +67,8 @@ def test_a_cast_that_changes_a_value_is_refused(values, dtype):
         (["12/31/2024"], "datetime64[s]", [pd.Timestamp(2024, 12, 31)]),
         (["2024-01-02T10:00+01:00"], "datetime64[ns, UTC]", [dt.datetime(2024, 1, 2, 9, tzinfo=dt.UTC)]),
         ([dt.date(2024, 1, 2)], "datetime64[ns]", [pd.Timestamp(2024, 1, 2)]),
+        (["True"], bool, [True]),
+        ([86_400_000, 10**12], "datetime64[ms]", [pd.Timestamp(1970, 1, 2), pd.Timestamp(10**18)]),
         ([60], "datetime64[s]", [pd.Timestamp(1970, 1, 1, 0, 1)]),
     ],
 )

@@ -63,6 +63,8 @@ def test_to_parquet_gives_all_files_all_fields(tmp_path: Path) -> None:
         ([1.7], pa.int64()),
         (["False"], pa.bool_()),
         ([300], pa.int8()),
+        ([20240131], pa.date32()),
+        ([1_700_000_000], pa.timestamp("ms")),
         (["01/02/2024"], pa.date32()),
         ([1e6], pa.float16()),
         ([(1.7,)], pa.struct({"b": pa.int8()})),
