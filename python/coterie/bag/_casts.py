@@ -87,14 +87,10 @@ def _is_ambiguous(date: str) -> bool:
 def _is_same(old: Any, new: Any, dtype: Any) -> bool:
     if dtype.kind in "iu" and isinstance(old, (str, bytes)):
         return bool(decimal.Decimal(old if isinstance(old, str) else old.decode()) == new)
-    if dtype.kind == "b" and isinstance(old, str):
-        return bool(new) and old.lower() == "true"
-    if dtype.kind == "S" and isinstance(new, bytes):
-        return new == (old if isinstance(old, bytes) else str(old).encode())
     if dtype.kind in "biu":
-        return bool(old == new)
+        return bool(old == new) or str(old).lower() == "true"
     if dtype.kind not in "fc":
-        return True
+        return dtype.kind != "S" or not isinstance(old, (str, bytes)) or len(old) == len(new)
     if cmath.isinf(new):
         return "inf" in str(old).lower()
     if isinstance(old, numbers.Integral):

@@ -6,6 +6,7 @@ their bundles decide how to regroup them. Checksums reveal a sender that gives o
 
 from __future__ import annotations
 
+import importlib
 import itertools
 import math
 import operator
@@ -270,7 +271,9 @@ class ClusterRun(Run):
         may_report = _may_report(expression)
         if count == 1 and not may_report:
             return [self._task(name, expression, _single)]
-        task = self._task(name, expression, _reported, outputs=count + 1)
+        task = self._task(
+            name, expression, _announced if self._engine is None else _reported, outputs=count + 1
+        )
         if may_report:
             self._reports.append(task[count])
         return [task[index] for index in range(count)]
@@ -367,7 +370,23 @@ def _result(expression: Expression, budget: int, inputs: list[object]) -> tuple[
 
 
 def _elements(expression: Expression, budget: int, inputs: list[object]) -> object:
-    return tasks.work(inputs, None, budget, expression)[0]
+    value, skipped = tasks.work(inputs, None, budget, expression)
+    _announce(skipped)
+    return value
+
+
+def _announced(expression: Expression, budget: int, inputs: list[object]) -> list[Any]:
+    """Like `_reported`, for a graph that Dask's client runs, which fetches no reports."""
+    outputs = _reported(expression, budget, inputs)
+    _announce(outputs[-1][0])
+    return outputs
+
+
+def _announce(skipped: tasks.Skipped) -> None:
+    """Warn Dask's client of skipped elements."""
+    if skipped:
+        distributed: Any = importlib.import_module("distributed")  # optional
+        distributed.warn(tasks.summary(skipped), UserWarning)
 
 
 def _continued(function: each.Function, carry: Part, part: Part, is_later: bool) -> tuple[Part, Part]:

@@ -11,7 +11,7 @@ from typing import Any, ClassVar, cast
 from coterie._base.warning import warn_caller
 from coterie.bag import _tasks as tasks
 from coterie.bag._plans import rounds
-from coterie.bag._tasks import REASONS, Expression, Held, Piece, Slot, Spill, Stored, Task, call, map_leaves
+from coterie.bag._tasks import Expression, Held, Piece, Slot, Spill, Stored, Task, call, map_leaves
 
 #: A lazy `map` that runs `tasks.work` on workers.
 Map = Callable[[Callable[[Expression], object], list[Expression]], Iterator[Any]]
@@ -100,13 +100,8 @@ class Run:
         """Emit the workers' warnings, and report the number of skipped elements, if any."""
         for message in self._warnings:
             warn_caller(message, UserWarning)
-        if count := sum(skipped for skipped, _ in self._skipped.values()):
-            reasons = [reason for _, some in self._skipped.values() for reason in some]
-            subject = "1 element was" if count == 1 else f"{count} elements were"
-            lines = [f"{subject} skipped:", *reasons[:REASONS]]
-            if count > REASONS:
-                lines.append("…")
-            warn_caller("\n".join(lines), UserWarning)
+        if self._skipped:
+            warn_caller(tasks.summary(self._skipped), UserWarning)
 
     def _finish(self, expressions: Sequence[Expression]) -> None:
         """Run the tasks whose results these expressions need, each after its own dependencies."""

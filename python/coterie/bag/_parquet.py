@@ -187,14 +187,20 @@ def _check_kinds(values: list[Any], has_integers: bool, kind: DataType) -> None:
         raise ValueError(f"as {kind}, a number would become infinite")
 
 
+def _check_counts(values: list[Any], kind: DataType) -> None:
+    """Refuse numbers in a date column that cannot be counts of its unit."""
+    types = arrow().types
+    if types.is_timestamp(kind) or types.is_date64(kind):
+        check_unit(values, getattr(kind, "unit", "ms"), f"as {kind}")
+    elif types.is_date32(kind) and any(type(value) is int and value > _LAST_DAY for value in values):
+        raise ValueError(f"as {kind}, a number counts days since 1970, and would be after the year 9999")
+
+
 def _check_exact(values: Iterable[Any], kind: DataType) -> None:
     """Refuse values that pyarrow would silently truncate, such as 1.7 as an integer, or a time as a date."""
     types = arrow().types
     given = [value for value in values if value is not None]
-    if types.is_timestamp(kind) or types.is_date64(kind):
-        check_unit(given, getattr(kind, "unit", "ms"), f"as {kind}")
-    elif types.is_date32(kind) and any(type(value) is int and value > _LAST_DAY for value in given):
-        raise ValueError(f"as {kind}, a number counts days since 1970, and would be after the year 9999")
+    _check_counts(given, kind)
     # Other integers need no check, because pyarrow either stores them exactly or rejects them.
     values = [value for value in given if type(value) is not int]
     _check_kinds(values, len(values) < len(given), kind)

@@ -248,6 +248,14 @@ def skip(error: Exception, number: int) -> None:
     here.skip_count += 1
 
 
+def summary(skipped: Skipped) -> str:
+    """Return the warning about skipped elements."""
+    count = sum(each for each, _ in skipped.values())
+    reasons = [reason for _, some in skipped.values() for reason in some]
+    subject = "1 element was" if count == 1 else f"{count} elements were"
+    return "\n".join([f"{subject} skipped:", *reasons[:REASONS], *(["…"] if count > REASONS else [])])
+
+
 # Stored results
 
 
