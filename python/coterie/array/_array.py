@@ -432,6 +432,8 @@ class Array(BaseArray):
 
     def __setitem__(self, key: object, value: Any) -> None:
         value = value if self.dtype.hasobject and not foreign.is_lazy(value) else foreign.admit(value)
+        if isinstance(value, list) and not self.dtype.hasobject and any(map(has_mask, value)):
+            value = elementwise.asarray(value)  # NumPy would drop the masks
         put = mask_rules.put if is_masked(self) or has_mask(value) else indexing.put
         base.assign(self, put(self, mask_rules.plain(foreign.admit_all(key)), value))
 

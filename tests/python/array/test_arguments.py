@@ -165,7 +165,7 @@ def test_reductions_write_into_out(name: str, make: Callable[..., Any]) -> None:
 
 def test_numpy_arrays_take_chunked_ones_in_place() -> None:
     a = A.copy()
-    x = da.from_array(a, chunks=4)
+    x = da.from_array(a, chunks=4, copy=False)
     a += x
     same(a, A * 2)
     np.copyto(a, x[0])

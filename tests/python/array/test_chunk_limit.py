@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dask
 import pytest
 
 import coterie.array as da
@@ -43,3 +44,10 @@ def test_a_huge_grid_can_be_computed_only_in_parts() -> None:
     assert doubled[:3, -3:].sum().compute() == 18
     with pytest.raises(MemoryError, match="2500000000 chunks of one array"):
         doubled.sum().compute()
+
+
+def test_a_huge_grid_is_not_turned_into_tasks() -> None:
+    for convert in (dask.compute, da.Array.to_delayed):
+        with pytest.raises(ValueError, match="a task for each of 2,500,000,000 chunks"):
+            convert(grid())
+    assert dask.compute(grid()[:3, :3].sum()) == (9,)

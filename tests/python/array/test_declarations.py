@@ -1,6 +1,7 @@
 """Blocks keep to their declared shape and dtype, and computations follow `np.errstate`."""
 
 import dask
+import dask.array
 import numpy as np
 import pytest
 import xarray as xr
@@ -108,6 +109,52 @@ def test_errstate_allows_what_numpy_allows():
         np.testing.assert_allclose(da.nanstd(gaps, 0).compute(), [np.nan, 0.1])
         np.testing.assert_allclose(gaps.sum(0).compute(), [np.nan, 0.4])
         assert (0.1 / masked).compute().tolist() == [None, 0.2]
+
+
+GUARDED = {
+    "where=": lambda x: np.divide(1, x, where=x > 0, out=np.zeros_like(x)),
+    "where= and a NumPy operand": lambda x: np.divide(
+        x, np.arange(6), where=np.arange(6) > 0, out=np.zeros_like(x)
+    ),
+    "mean of logarithms": lambda x: np.log(x[x > 0]).mean(),
+    "several steps": lambda x: (1 / (x[x > 1] - 1)).sum(),
+    "rows": lambda x: np.sqrt(x.reshape(3, 2)[x[::2] > 1]).sum(),
+    "arctanh": lambda x: np.arctanh(x[abs(x) < 1]).sum(),
+    "cast": lambda x: x[np.isfinite(x)].astype(int).sum(),
+}
+
+
+@pytest.mark.parametrize("name", GUARDED)
+def test_elements_that_are_not_selected_raise_no_error(name):
+    numbers = np.array([0.0, -1, 0.5, 1, 4, np.inf])
+    lazy = GUARDED[name](da.from_array(numbers, 2))
+    with np.errstate(all="raise"):
+        np.testing.assert_allclose(lazy.compute(), GUARDED[name](numbers))
+
+
+def test_negative_exponents_that_are_not_selected_raise_no_error():
+    x = da.arange(-2, 3, chunks=2)
+    assert (2 ** x[x >= 0]).sum().compute() == 7
+    assert np.power(2, x, where=x >= 0, out=da.zeros_like(x)).compute().tolist() == [0, 0, 1, 2, 4]
+
+
+def test_errstate_reaches_the_tasks_of_a_dask_input():
+    lazy = da.from_dask(1 / dask.array.arange(64.0, chunks=1)[::-1])
+    with np.errstate(divide="raise"), pytest.raises(FloatingPointError):
+        lazy.compute()
+
+
+@pytest.mark.filterwarnings("error")
+def test_a_complex_block_is_converted_only_if_it_is_real():
+    x = da.arange(2.0)
+    assert x.map_blocks(lambda block: np.sort(block) + 0j, dtype=float).compute().tolist() == [0, 1]
+    with pytest.raises(TypeError, match="promised dtype"):
+        x.map_blocks(lambda block: np.sort(block) * 1j, dtype=float).compute()
+
+
+def test_the_error_for_a_delayed_object_shows_the_declared_shape():
+    with pytest.raises(ValueError, match=r"should have the shape \(3,\)"):
+        da.from_delayed(dask.delayed(np.ones)(2), (3,), float).compute()
 
 
 @pytest.mark.slow

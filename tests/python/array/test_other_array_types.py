@@ -523,3 +523,17 @@ def test_views_have_the_chunks_of_dask(make):
 def test_a_range_of_labels_may_span_many_partitions():
     frame = dask.dataframe.from_pandas(pd.DataFrame({"at": range(50), "a": range(50)}), npartitions=5)
     assert da.asarray(frame.set_index("at").loc[5:].a).tolist() == list(range(5, 50))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", kinds(["pint"]))
+def test_the_methods_of_a_quantity_stay_lazy(kind):
+    total = REFUSED[kind](da.arange(4.0, chunks=2)).sum()
+    assert isinstance(total.magnitude, da.Array)
+    assert total.magnitude.compute() == 6
+
+
+def test_an_assigned_list_keeps_its_masks():
+    x = da.zeros((1, 2))
+    x[:] = [np.ma.array([1.0, 2.0], mask=[False, True])]
+    assert x.compute().tolist() == [[1, None]]

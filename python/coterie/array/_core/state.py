@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
+import numpy as np
+
 from coterie._coterie import ArrayNode
 from coterie.array._core.types import Chunks, DType
 
@@ -31,5 +33,6 @@ class BaseArray:
     __array_priority__ = 11
 
     chunks: Chunks
-    dtype: DType
+    # Each array has its own. Unless the class has one too, pint loads a whole array to call a method such as `sum`.
+    dtype: DType = np.dtype(float)
     _state: State

@@ -104,7 +104,8 @@ def exact(block: NDArray, dtype: DType, name: str) -> NDArray:
     if block.dtype == dtype:
         return block
     with np.errstate(all="ignore"):
-        converted = block.astype(dtype)
+        # NumPy would warn of the imaginary parts, which are compared below.
+        converted = (block.real if block.dtype.kind == "c" and dtype.kind in "iuf" else block).astype(dtype)
     # The declared dtype may be narrower than the block's, as long as the conversion changes no element.
     rounds = dtype.kind in "fc" and (block.dtype.hasobject or np.can_cast(block.dtype, dtype, "same_kind"))
     if rounds:

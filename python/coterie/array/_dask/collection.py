@@ -151,6 +151,7 @@ def to_delayed(x: Array, optimize_graph: bool = True) -> NDArray:  # noqa: ARG00
     """
     from dask.delayed import Delayed  # only this function needs it
 
+    dask_tasks.check_task_count(x)
     objects = np.empty(x.numblocks, object)
     graph = tasks(x)
     for block in np.ndindex(x.numblocks):
@@ -216,6 +217,8 @@ def tasks(x: Array) -> Any:
 
 def keys(x: Array, *block: int) -> list[Any]:
     """Return the names of the chunks' tasks, in a list for each axis."""
+    if not block:
+        dask_tasks.check_task_count(x)
     if len(block) + 1 < x.ndim:
         return [keys(x, *block, at) for at in range(len(x.chunks[len(block)]))]
     return [(token(x), *block, at) for at in range(len(x.chunks[-1]))] if x.ndim else [(token(x),)]

@@ -167,6 +167,10 @@ class _Run:
         self._results: dict[Hashable, object] = {}
         self._used: collections.Counter[Hashable] = collections.Counter()
         self._error: BaseException | None = None
+        # The engine's threads do not inherit the caller's settings.
+        self._errstate: dict[str, Any] = {
+            kind: mode for kind, mode in np.geterr().items() if mode in ("raise", "ignore")
+        }
 
     def has(self, key: Hashable) -> bool:
         """Whether a task is part of this computation."""
@@ -202,7 +206,8 @@ class _Run:
             self._started.add(key)
             inputs = {one: self._take(one) for one in task.dependencies}
         try:
-            self._results[key] = task(inputs)
+            with np.errstate(**self._errstate):
+                self._results[key] = task(inputs)
             self._finished.add(key)
         except BaseException as error:
             self._error = error

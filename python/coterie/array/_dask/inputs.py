@@ -130,7 +130,9 @@ def from_graph(
     # two blocks along an extra axis. It is then computed on demand, in parallel with others, and dropped afterwards.
     is_single = all(len(parts) == 1 for parts in chunks)
     blocks = (*chunks, (1, 1)) if is_single else chunks
-    function = dask_graphs.Chunks(collection, functools.partial(_as_block, blocks, dtype, name))
+    function = dask_graphs.Chunks(
+        collection, functools.partial(_as_block, blocks, dtype, name, ndim=len(shape))
+    )
     function.client = _scheduling_client() if is_implicit else None
     cuts = [chunking.cuts(parts) for parts in blocks]
     node = ArrayNode.call(function, name, [], [cut[-1] for cut in cuts], dtype.str, cuts, False, False)
@@ -150,9 +152,11 @@ def _scheduling_client() -> Client | None:
     return client if dask.base.get_scheduler() == client.get else None
 
 
-def _as_block(chunks: Chunks, dtype: DType, name: str, value: object, block: Block) -> NDArray:
+def _as_block(
+    chunks: Chunks, dtype: DType, name: str, value: object, block: Block, ndim: int | None = None
+) -> NDArray:
     shape = tuple(parts[index] for parts, index in zip(chunks, block, strict=True))
-    return _checked(dtype, name, value, shape)
+    return _checked(dtype, name, value, shape[:ndim]).reshape(shape)  # errors do not show the extra axis
 
 
 def _checked(dtype: DType, name: str, value: object, shape: tuple[int, ...]) -> NDArray:

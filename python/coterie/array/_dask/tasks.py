@@ -124,6 +124,7 @@ class ChunkTasks(ArrayLayer):
 
     def local(self) -> dict[Hashable, object]:
         x = self.array
+        check_task_count(x)
         tasks = futures_in([x])
         if is_with_default_client(x) and (planned := plan([x])) is not None:
             from coterie._distributed.dask import standalone
@@ -150,8 +151,18 @@ class ChunkTasks(ArrayLayer):
         return "" if node is not None and node.is_memory else super().remote()
 
 
+def check_task_count(x: Array) -> None:
+    """Refuse an array with too many chunks for a graph. Call this before listing their tasks."""
+    if x.npartitions > chunking.MAX_CHUNKS:
+        raise ValueError(
+            f"Dask would need a task for each of {x.npartitions:,} chunks, but the limit is {chunking.MAX_CHUNKS:,}; "
+            "choose longer chunks, or select a part of the array"
+        )
+
+
 def chunk_keys(x: Array) -> list[Hashable]:
     """Return the key of each chunk, in C order."""
+    check_task_count(x)
     name = token(x)
     return [(name, *block) for block in np.ndindex(x.numblocks)]
 

@@ -75,6 +75,14 @@ def _call(
         first, second = map(elementwise.asarray, inputs)
         # Give the first array an axis of length one for each axis of the second, so that broadcasting forms all pairs.
         inputs = (first[(..., *(None,) * second.ndim)], second)
+    if where is not True and ufunc.signature is None:
+        where = elementwise.asarray(where, bool)
+        inputs = tuple(
+            elementwise.only_where(where, elementwise.asarray(one), ufunc)
+            if isinstance(one, (Array, np.ndarray, list, tuple))
+            else one
+            for one in inputs
+        )
     outputs: Any
     if ufunc is np.matmul and not settings:
         outputs = products.matmul(*inputs)

@@ -18,6 +18,7 @@ from coterie.array._core.base import Array, from_node, is_unresolved
 from coterie.array._core.calls import node
 from coterie.array._core.masks import has_mask, is_masked
 from coterie.array._core.memory import from_numpy, snapshots
+from coterie.array._core.selection import apply_mask, selection_of
 from coterie.array._core.types import ArrayLike, Casting, Chunks, DType, DTypeLike, NDArray
 from coterie.array._core.unresolved import AwaitsElements, Part, promise
 from coterie.array._runtime import foreign
@@ -40,6 +41,8 @@ __all__ = [
 _WEAK = (int, float, complex)
 _COMPARISONS = frozenset({"equal", "not_equal", "less", "less_equal", "greater", "greater_equal"})
 _LOGICAL = frozenset({"logical_and", "logical_or", "logical_xor", "logical_not"})
+# These raise no error for ordinary numbers, and are too cheap to be worth a pass over their operands.
+_UNGUARDED = _COMPARISONS | _LOGICAL | {"add", "subtract", "multiply"}
 # The engine knows only the size of these numbers, so the name of a loop tells their type.
 _LOOP_PREFIXES = {"e": "half_", "F": "complex_", "D": "complex_"}
 
@@ -105,11 +108,28 @@ def _resolved(ufunc: np.ufunc, *kinds: DType | type) -> tuple[DType, ...]:
     return ufunc.resolve_dtypes((*kinds, *(None,) * ufunc.nout))
 
 
+def only_where(mask: Array, x: Array, ufunc: np.ufunc | None) -> Array:
+    """Replace the numbers that a mask does not select by one for which a ufunc raises no error."""
+    if x.dtype.kind not in "iufc":
+        return x
+    return where(mask, x, np.asarray(0 if ufunc is np.arctanh else 1, x.dtype))
+
+
+def _guarded(x: Any, ufunc: np.ufunc | None = None) -> Any:
+    """Return an equal operand. A function of `x[mask]` runs on all of `x`, so make the other elements harmless."""
+    if not isinstance(x, Array) or (kept := selection_of(x)) is None:
+        return x
+    return apply_mask(
+        only_where(kept.mask[(..., *(None,) * (x.ndim - 1))], kept.values, ufunc), kept.mask, x.chunks
+    )
+
+
 def apply(ufunc: np.ufunc, *operands: Any) -> Any:
     """Apply a NumPy ufunc lazily."""
     operands = _operands(operands)
     if is_unresolved(operands):
-        pushed = push_down(functools.partial(apply, ufunc), operands, {})
+        guarded = operands if ufunc.__name__ in _UNGUARDED else [_guarded(one, ufunc) for one in operands]
+        pushed = push_down(functools.partial(apply, ufunc), guarded, {})
         return dispatch(ufunc, *operands) if pushed is None else pushed
     # Let NumPy choose the ufunc loop, so that the dtypes and errors match NumPy's. This computes no elements.
     kinds: tuple[Any, ...] = tuple(one.dtype if isinstance(one, Array) else type(one) for one in operands)
@@ -227,7 +247,8 @@ def astype(array: Array, dtype: DTypeLike, casting: Casting = "unsafe") -> Array
     if dtype.kind in "mM" and calls.is_open(dtype) and not is_masked(array):
         dtype = _with_unit(array, dtype)
     if is_unresolved(array):
-        pushed = None if dtype.hasobject else push_down(astype, [array, dtype], {})
+        guarded = _guarded(array) if array.dtype.kind == "f" and dtype.kind in "iu" else array
+        pushed = None if dtype.hasobject else push_down(astype, [guarded, dtype], {})
         return dispatch(_method("astype"), array, dtype) if pushed is None else pushed
     if dtype.hasobject:
         return promise(AwaitsElements(_method("astype"), [array, dtype], {}), array.chunks, dtype)
