@@ -20,11 +20,9 @@ from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterator, Set as AbstractSet
 from contextvars import ContextVar
 from importlib import import_module
-from pathlib import PurePath
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple, NoReturn
 
-from coterie._base.inspection.bytecode import operand_names
 from coterie._base.inspection.objects import read_namespace, stored_attributes
 from coterie._base.inspection.origins import is_user_code
 from coterie._serialization import by_value, introspection
@@ -42,14 +40,21 @@ _DICTS = (dict, defaultdict, OrderedDict)
 # The names that Python, `abc` and pytest add to modules and classes.
 _INTERNAL_PREFIXES = ("__", "_abc_", "@")
 _TABLE_ITEMS = ATOMS | {dict, list, tuple}
-_ORDERED = ATOMS | {tuple}
 DEFINITIONS = (FunctionType, type, ModuleType, introspection.Cached)
 _PLAIN_BASES = ("object", "ABC", "Generic", "Protocol", "SimpleNamespace", "Namespace", "_AttributeHolder")
 # The methods of objects that stand for something outside the process, and of lazy ones, which pickling would load.
 _RESOURCE_METHODS = frozenset({"fileno", "close", "aclose", "__del__", "__class__", "_fetch_all"})
 # These store their result in the object at the first use. The last two are those of Django's URL patterns.
 _CACHING_DESCRIPTORS = ("cached_property", "LocaleRegexDescriptor", "LocaleRegexRouteDescriptor")
-_BLANKS = frozenset(map(pickle.dumps, (None, False, 0)))
+# The attributes in which libraries do the same by hand.
+_CACHES = {
+    "click": ("_help_option",),
+    "matplotlib": ("_isinit", "_lut"),
+    "numpy": ("_ufunc",),
+    "pandas": ("_cache",),
+    "scipy": ("_has_canonical_format", "_has_sorted_indices"),
+    "sklearn": ("_stop_words_id",),
+}
 
 
 class Description(NamedTuple):
@@ -67,20 +72,6 @@ class Description(NamedTuple):
     parts: dict[Any, Description] | None = None
     #: Whether its pickle holds a random generator.
     is_random: bool = False
-    #: The public attributes of a library's object that is not plain data, if the program may have configured it.
-    options: dict[str, object] | None = None
-    is_immutable: bool = False
-    #: The bytes that were compared, if it has no parts.
-    size: int = 0
-
-    def compare_options(self, other: Description) -> dict[str, object]:
-        """Return the options that another object has with other values. Those that it lacks may be computed on demand."""
-        theirs = other.options or {}
-        return {name: each for name, each in (self.options or {}).items() if theirs.get(name, each) != each}
-
-    def is_blank(self) -> bool:
-        """Return whether it is None, False or 0, like a variable that has no value yet."""
-        return not self.address and self.pickled in _BLANKS
 
     def equals(self, other: Description | None) -> bool:
         """Return whether two objects have the same class and contents."""
@@ -99,9 +90,6 @@ class Description(NamedTuple):
 #: While a description's pickle is loaded: returns this process's object for a description that the pickle refers to.
 resolver: ContextVar[Callable[[Description], object]] = ContextVar("resolver")
 
-#: The kind of an entry of a `cached_property`. Its digest only tells whether the program has computed it again.
-CACHED_PROPERTY = "cached property"
-
 
 class Cache(NamedTuple):
     """The descriptions of one moment that the next can reuse, by address."""
@@ -116,13 +104,9 @@ class Scope(NamedTuple):
     """What belongs to the program, besides the modules that are not installed."""
 
     packages: AbstractSet[str] = frozenset()
-    #: The attributes that the program changes. Only these count in a library's object that is not plain data.
-    attributes: AbstractSet[str] = frozenset()
-    #: The methods that it calls for an effect, and so may configure such an object with.
-    methods: AbstractSet[str] = frozenset()
     #: Whether the user has named the settings. Then all that can be pickled counts as data.
     is_named: bool = False
-    #: Whether each process keeps its own entries of a `cached_property`.
+    #: Whether each process keeps its own entries of a `cached_property`, and of `_CACHES`.
     skips_cached: bool = False
 
     def has_module(self, name: str) -> bool:
@@ -155,7 +139,7 @@ class Describer:
             return constant[1]
         if type(value) in ATOMS and sys.getsizeof(value) < _SMALL_BYTES:
             pickled = pickle.dumps(value)
-            description = Description(type(value).__name__, 0, pickled, pickled, is_immutable=True)
+            description = Description(type(value).__name__, 0, pickled, pickled)
             self.cache.constants[id(value)] = value, description
             return description
         if id(value) not in self._seen:
@@ -179,7 +163,7 @@ class Describer:
         if kind is FunctionType:
             return bool(value.__closure__) and self._is_own(introspection.module_name(value.__globals__))
         if kind is introspection.Cached:
-            return self._is_changed_singleton(value)
+            return self._scope.is_named and self._is_own(value.__module__) and is_filled_getter(value)
         if kind is list:
             return len(value) <= _PARTS_MAX and not _is_table(value)
         if kind in _DICTS:
@@ -189,12 +173,6 @@ class Describer:
             return self._is_own(value.__module__) and not issubclass(kind, enum.EnumType)
         # An object that is hashed by its contents must not change.
         return kind.__hash__ in (None, object.__hash__) and self._has_own_bases(kind)
-
-    def _is_changed_singleton(self, cached: Any) -> bool:
-        """Return whether a cached function, like ``get_settings()``, holds an object that the program changes."""
-        if not (self._is_own(cached.__module__) and is_filled_getter(cached)):
-            return False
-        return self._scope.is_named or not self._scope.attributes.isdisjoint(read_parts(cached()))
 
     def _has_own_bases(self, kind: type) -> bool:
         return all(base.__name__ in _PLAIN_BASES or self._is_own(base.__module__) for base in kind.__mro__)
@@ -209,9 +187,7 @@ class Describer:
         if issubclass(kind, DEFINITIONS):
             return self._describe_definition(value, opaque, depth)
         if depth < _DEPTH_MAX and self.has_parts(value):
-            return self._add_parts(
-                opaque._replace(pickled=self._dump_empty(value)), read_parts(value), depth, kind
-            )
+            return self._add_parts(opaque._replace(pickled=self._dump_empty(value)), read_parts(value), depth)
         if kind is ContextVar:
             return self._add_parts(opaque, read_parts(value), depth)
         if value is sys.__stdout__ or value is sys.__stderr__:  # each process has its own
@@ -226,7 +202,12 @@ class Describer:
         whole = self._describe_whole(value, opaque)
         if whole.digest is not None or depth >= _DEPTH_MAX or opaque.kind.startswith("coterie."):
             return whole
-        return self._describe_resource(value, whole, depth)
+        if issubclass(kind, (tuple, list, set, dict)):  # it holds more than plain data
+            items = value if issubclass(kind, tuple) else ()
+            return whole._replace(
+                digest=(len(value), [self.describe(each, depth + 1).digest for each in items])
+            )
+        return whole
 
     def _describe_definition(self, value: Any, opaque: Description, depth: int) -> Description:
         earlier = self._earlier.others.get(id(value))
@@ -246,31 +227,8 @@ class Describer:
             return self._add_parts(whole, self._read_variables(value), depth)
         # A function that is sent by value has its globals, and a cached function may get an entry.
         if not (type(value) is introspection.Cached or "__main__" in opaque.kind or self._scope.is_named):
-            whole = whole._replace(is_immutable=type(value) is FunctionType)
             self.cache.constants[id(value)] = value, whole
         return whole
-
-    def _describe_resource(self, value: Any, whole: Description, depth: int) -> Description:
-        """Add what can still be compared of an object that is not plain data."""
-        kind = type(value)
-        if issubclass(kind, (tuple, list, set, dict)):
-            items = value if issubclass(kind, tuple) else ()
-            return whole._replace(
-                digest=(len(value), [self.describe(each, depth + 1).digest for each in items])
-            )
-        assigned = _find_assigned(kind, self._scope.attributes)
-        if not self._scope.methods.isdisjoint(dir(kind)):
-            public = _read_public(value).items()
-            options = {name: _summarize_option(each) for name, each in public}
-            # A registry keeps its entries in private containers. Those of a client change with each use.
-            if not is_resource(value):
-                stored = stored_attributes(value).items()
-                options = {name: len(each) for name, each in stored if type(each) in (dict, list)} | options
-            whole = whole._replace(
-                options={name: each for name, each in options.items() if name not in assigned}
-            )
-        changed = {name: each for name, each in read_parts(value).items() if name in assigned}
-        return self._add_parts(whole, changed, depth)._replace(digest=None) if changed else whole
 
     def _read_variables(self, definition: Any) -> dict[Any, Any]:
         """Return the variables of a closure or of a class, without what a library's base class has put there."""
@@ -281,31 +239,18 @@ class Describer:
         return {
             name: each
             for name, each in parts.items()
-            if name in self._scope.attributes
-            or (is_plain and not hasattr(type(each), "__get__"))
+            if (is_plain and not hasattr(type(each), "__get__"))
             or (type(each) in ATOMS and not name.startswith("_"))
         }
 
-    def _add_parts(
-        self, whole: Description, values: dict[Any, Any], depth: int, owner: type = dict
-    ) -> Description:
-        cached = [name for name in _find_cached(owner, self._scope) if name in values]
-        parts = {key: self.describe(each, depth + 1) for key, each in values.items() if key not in cached}
+    def _add_parts(self, whole: Description, values: dict[Any, Any], depth: int) -> Description:
+        parts = {key: self.describe(each, depth + 1) for key, each in values.items()}
         earlier = self._earlier.others.get(whole.address)
-        is_same = earlier and (earlier.kind, earlier.pickled, earlier.options) == (
-            whole.kind,
-            whole.pickled,
-            whole.options,
-        )
-        if earlier and is_same and not cached and earlier.parts == parts and [*earlier.parts] == [*parts]:
+        is_same = earlier and (earlier.kind, earlier.pickled) == (whole.kind, whole.pickled)
+        if earlier and is_same and earlier.parts == parts and [*earlier.parts] == [*parts]:
             self.cache.others[whole.address] = earlier
             return earlier
         digest = zlib.crc32(ascii([(key, each.kind, each.digest) for key, each in parts.items()]).encode())
-        for name in cached:
-            entry = values[name]
-            parts[name] = Description(
-                CACHED_PROPERTY, 0, hash(entry) if type(entry) in ATOMS else id(entry), b""
-            )
         description = whole._replace(digest=digest, parts=parts)
         self.cache.others[whole.address] = description
         return description
@@ -313,16 +258,14 @@ class Describer:
     def _describe_whole(self, value: object, opaque: Description) -> Description:
         checksum = _Checksum()
         try:
-            pickler = (_SortingPickler if _holds_sets(value) else _PlainPickler)(checksum, self._scope)
+            # A comparison must not miss a set, but visiting each item of a table would take long.
+            is_exact = self._scope.skips_cached and not opaque.kind.startswith(("numpy.", "pandas."))
+            is_sorted = is_exact or _holds_sets(value)
+            pickler = (_SortingPickler if is_sorted else _PlainPickler)(checksum, self._scope)
             pickler.dump(value)
         except Exception:  # noqa: BLE001 - whatever a user's class raises
             return opaque
-        whole = opaque._replace(
-            digest=(checksum.size, checksum.value),
-            is_random=pickler.is_random,
-            is_immutable=_is_immutable(value),
-            size=checksum.size,
-        )
+        whole = opaque._replace(digest=(checksum.size, checksum.value), is_random=pickler.is_random)
         earlier = self._earlier.others.get(id(value))
         if earlier and earlier.pickled and whole.equals(earlier):
             whole = whole._replace(pickled=earlier.pickled)
@@ -330,7 +273,7 @@ class Describer:
             whole = whole._replace(pickled=self._dump(value))
         self.room -= len(whole.pickled or b"")
         self.cache.others[id(value)] = whole
-        if whole.address and whole.size < _SMALL_BYTES and is_constant(value):
+        if whole.address and checksum.size < _SMALL_BYTES and is_constant(value):
             self.cache.constants[id(value)] = value, whole
         return whole
 
@@ -456,43 +399,12 @@ def _read_held(get: Callable[[], object]) -> dict[Any, Any]:
         return {}
 
 
-def _read_public(value: object) -> dict[str, Any]:
-    """Return an object's public attributes. Outside the standard library, a property's private one counts too."""
-    kind = type(value)
-    return {
-        name: each
-        for name, each in stored_attributes(value).items()
-        if name[:1] != "_"
-        or (
-            not is_standard(kind)
-            and type(each) in ATOMS
-            and isinstance(getattr(kind, name[1:], None), property)
-        )
-    }
-
-
-def _find_assigned(kind: type, attributes: AbstractSet[str]) -> set[str]:
-    """Return where an object keeps the attributes that the program assigns. A setter's changes belong together."""
-    setters = [
-        each.fset
-        for base in kind.__mro__
-        for name, each in vars(base).items()
-        if name in attributes and isinstance(each, property)
-    ]
-    stored = (operand_names(each.__code__, "STORE_ATTR") for each in setters if type(each) is FunctionType)
-    return {*attributes, *(f"_{name}" for name in attributes)}.union(*stored)
-
-
-def _find_cached(kind: type, scope: Scope) -> list[str]:
-    """Return the cached properties of a class that the program does not assign."""
-    return [name for name in list_cached(kind) if scope.skips_cached and name not in scope.attributes]
-
-
 @functools.lru_cache(4096)
-def list_cached(kind: type) -> set[str]:
-    """Return the cached properties of a class."""
+def _list_caches(kind: type) -> set[str]:
+    """Return the attributes that using an object of a class fills in."""
     members = (item for base in kind.__mro__ for item in vars(base).items())
-    return {name for name, each in members if type(each).__name__ in _CACHING_DESCRIPTORS}
+    names = {name for name, each in members if type(each).__name__ in _CACHING_DESCRIPTORS}
+    return names.union(*(_CACHES.get(base.__module__.partition(".")[0], ()) for base in kind.__mro__))
 
 
 def is_constant(value: Any) -> bool:
@@ -513,24 +425,6 @@ def _is_immutable(value: Any) -> bool:
         return all(map(_is_immutable, value))
     kind: Any = type(value)
     return value is None or kind.__hash__ not in (None, object.__hash__)
-
-
-def _summarize_option(value: Any, depth: int = 5) -> object:
-    """Return what configuring an object changes in one of its attributes, and using it does not."""
-    kind = type(value)
-    if kind in ATOMS or issubclass(kind, PurePath):
-        return repr(value)
-    if depth == 0 or issubclass(kind, DEFINITIONS):
-        return name_kind(value)
-    if issubclass(kind, (list, tuple)):
-        return [_summarize_option(each, depth - 1) for each in value[:_PARTS_MAX]]
-    if kind in _DICTS:
-        parts = {key: each for key, each in list(value.items()) if type(key) is str}
-    elif callable(value):  # a factory, which holds the options of what it creates
-        parts = _read_public(value)
-    else:  # it may be a connection or a pool, of which only the address stays the same
-        parts = {"url": read_namespace(value).get("url")}
-    return name_kind(value), {key: _summarize_option(each, depth - 1) for key, each in parts.items()}
 
 
 def refuse_object(thing: object) -> NoReturn:
@@ -577,7 +471,7 @@ class _PlainPickler(pickle.Pickler):
         self.is_random = False
         self._count = 0
         # For each class that is no resource: whether its objects may form cycles, and its cached properties.
-        self._cached: dict[type, list[str]] = {}
+        self._cached: dict[type, set[str]] = {}
         self._kinds: dict[type, bool] = {}
         self._numbers: dict[int, tuple[int, object]] = {}
 
@@ -592,7 +486,7 @@ class _PlainPickler(pickle.Pickler):
             refuse_object(thing)
         if kind not in self._kinds:
             self._kinds[kind] = is_user_code(kind) or kind.__module__ == "configparser"
-            self._cached[kind] = _find_cached(kind, self._scope)
+            self._cached[kind] = _list_caches(kind) if self._scope.skips_cached else set()
         if self._kinds[kind]:
             number, _ = self._numbers.setdefault(id(thing), (self._count, thing))
             if number != self._count:
@@ -607,15 +501,15 @@ class _PlainPickler(pickle.Pickler):
         )
 
 
-def _drop_attributes(reduced: Any, names: list[str]) -> Any:
+def _drop_attributes(reduced: Any, names: set[str]) -> Any:
+    def drop(state: dict[str, object]) -> object:
+        return {key: each for key, each in state.items() if key not in names} or None
+
     match reduced:
         case (create, arguments, dict() as state, *rest):
-            return (
-                create,
-                arguments,
-                {key: each for key, each in state.items() if key not in names} or None,
-                *rest,
-            )
+            return create, arguments, drop(state), *rest
+        case (create, arguments, (*fields, dict() as state), *rest):  # Cython omits an empty dict
+            return create, arguments, (*fields, kept) if (kept := drop(state)) else tuple(fields), *rest
         case _:
             return reduced
 
@@ -626,7 +520,7 @@ class _SortingPickler(_PlainPickler):
     def persistent_id(self, thing: Any) -> object:
         if type(thing) not in (set, frozenset):
             return None
-        return sorted(thing, key=lambda each: repr(each) if type(each) in _ORDERED else name_kind(each))
+        return sorted(thing, key=lambda each: repr(each) if _is_immutable(each) else name_kind(each))
 
 
 def is_resource(thing: object) -> bool:

@@ -316,6 +316,8 @@ def _read_configuration(value: Any) -> object:
     kinds = {f"{each.__module__}.{each.__name__}" for each in type(value).__mro__}
     if "jinja2.environment.Environment" in kinds:
         return vars(value) | {"cache": None}
+    if "pydantic.type_adapter.TypeAdapter" in kinds:
+        return value._type, value._config  # noqa: SLF001 - it has no public way
     if "django.dispatch.dispatcher.Signal" in kinds:
         receivers = [entry[1] for entry in value.receivers]
     elif "blinker.base.Signal" in kinds:

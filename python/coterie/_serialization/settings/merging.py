@@ -15,8 +15,6 @@ from typing import Any
 from coterie._base.inspection.objects import read_namespace
 from coterie._serialization import introspection
 from coterie._serialization.settings.descriptions import (
-    CACHED_PROPERTY,
-    DEFINITIONS,
     Describer,
     Description,
     is_standard,
@@ -83,14 +81,6 @@ class Merge:
         #: The containers that change, each with its present contents.
         self.originals: list[tuple[Any, Any]] = []
 
-    def keeps_own(self, path: Path) -> bool:  # noqa: ARG002 - subclasses need it
-        """Return whether this process keeps its value, although it differs."""
-        return False
-
-    def is_replaced(self, path: Path) -> bool:  # noqa: ARG002 - subclasses need it
-        """Return whether the other process has put a new object there, and has not just changed the old one."""
-        return False
-
     def commit(self) -> None:
         """Make the changes."""
         for edit in self._edits:
@@ -106,15 +96,11 @@ class Merge:
         """
         if wanted == earlier:
             return own
-        if wanted.kind == CACHED_PROPERTY:  # the program has computed it again, and so will this process
-            return MISSING
         if wanted.address in self._merged:
             return self._merged[wanted.address]
         counterpart = self._object_pairs.objects.get(wanted.address, MISSING)
         target = own if counterpart is MISSING else counterpart
         is_alike = wanted.kind == name_kind(target)
-        if wanted.digest is None and target is own and self.is_replaced(path):
-            return self._load(wanted, own, path)
         may_change = is_alike and (counterpart is not MISSING or self._object_pairs.is_free(own))
         if wanted.parts is not None:
             target = target if may_change else self._load(wanted, MISSING, path)
@@ -122,7 +108,7 @@ class Merge:
                 return own
             self._remember(wanted, target)
             self._add_parts(wanted, target, earlier if target is own else None, path)
-        elif not (is_alike and (wanted.equals(earlier) or self._is_current(wanted, target, path))):
+        elif not (is_alike and (wanted.equals(earlier) or self._is_current(wanted, target))):
             target = self._add_whole(wanted, target, path, may_change=may_change)
             self._remember(wanted, target)
         return target
@@ -132,11 +118,8 @@ class Merge:
             self._object_pairs.taken.add(id(own))
             self._merged[wanted.address] = own
 
-    def _is_current(self, wanted: Description, own: object, path: Path) -> bool:
-        if wanted.equals(self._object_pairs.describer.describe(own)):
-            return True
-        # The source does not tell whether a function has changed a mutable object, so copy it if that is possible.
-        return (wanted.pickled is None or not is_refillable(own)) and self.keeps_own(path)
+    def _is_current(self, wanted: Description, own: object) -> bool:
+        return wanted.equals(self._object_pairs.describer.describe(own))
 
     def _load(self, wanted: Description, default: object, path: Path) -> Any:
         if wanted.pickled is not None:
@@ -156,7 +139,7 @@ class Merge:
         if may_change and describe(copy).equals(describe(own)):
             return own
         self.changes.append(path)
-        if may_change and is_refillable(own) and not self.is_replaced(path):
+        if may_change and is_refillable(own):
             self._note_original(own)
             self._edits.append(functools.partial(refill_object, own, copy))
             return own
@@ -177,13 +160,7 @@ class Merge:
         parts = {key: each for key, each in parts.items() if each is not MISSING}
         is_container = type(own) is list or (issubclass(type(own), dict) and earlier is None)
         removed = [key for key in (present if is_container else before) if key not in parts]
-        cached = [
-            key
-            for key, each in (before | _list_parts(wanted)).items()
-            if each and each.kind == CACHED_PROPERTY
-        ]
-        self.changes += [(*path, key) for key in removed if key not in cached]
-        removed += [key for key in cached if key not in parts]
+        self.changes += [(*path, key) for key in removed]
         if removed or parts.keys() != present.keys():
             self._note_original(own)
         if type(own) is introspection.Cached and parts.get(None) is not present.get(None):
@@ -205,32 +182,23 @@ class ModuleMerge(Merge):
         self._withheld = withheld
         # The objects that this process lacks.
         self._created: set[Path] = set()
-        #: Whether a function or a class loses its name, by which alone a pickle could restore it.
-        self.hides_definition = False
 
     def add(
         self, wanted: Description, own: Any, earlier: Description | None = None, path: Path = ()
     ) -> object:
-        if wanted.address in self._withheld and wanted.kind == name_kind(own) and not self.is_replaced(path):
+        if wanted.address in self._withheld and wanted.kind == name_kind(own):
             return own
         if path in self._kept:
             if path[:-1] in self._created:  # a new object has no state of its own to keep
                 self.obstacles.append(path)
             return own
-        if path and issubclass(type(own), DEFINITIONS) and wanted.kind != name_kind(own):
-            self.hides_definition |= getattr(own, "__name__", None) == path[-1]
-        if self._is_own_state(wanted, own, earlier, path):
-            return own
         return super().add(wanted, own, earlier, path)
-
-    def _is_own_state(self, wanted: Description, own: Any, earlier: Description | None, path: Path) -> bool:  # noqa: ARG002 - subclasses need them
-        return False
 
     def _load(self, wanted: Description, default: object, path: Path) -> Any:
         if wanted.parts is not None:
             self._created.add(path)
         # With copies of a generator, all workers would draw the same numbers.
-        if wanted.is_random and not (self.is_replaced(path[:1]) and wanted.kind != name_kind(default)):
+        if wanted.is_random:
             wanted = wanted._replace(pickled=None)
         return super()._load(wanted, default, path)
 

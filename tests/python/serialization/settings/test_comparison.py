@@ -118,6 +118,42 @@ def look(): return pages.get_template("a").render()
     assert outputs == ("1 1\nshop.pages\n", "")
 
 
+# By package: the source of a global `it`, a use of it, and a change to it.
+LIBRARY_OBJECTS = {
+    "click": ("it = click.Command('a')", "it([], standalone_mode=False)", "it.name = 'b'"),
+    "matplotlib": ("it = matplotlib.colormaps['viridis']", "it(0.5)", "it.colorbar_extend = True"),
+    "numpy": ("it = numpy.vectorize(abs, otypes='d')", "it([1])", "it.otypes = 'i'"),
+    "pandas": (
+        "it = pandas.Series([1], pandas.date_range('2020', periods=1, tz='UTC'))",
+        "it.loc['2020-01-01']",
+        "it.iloc[0] = 2",
+    ),
+    "pydantic": (
+        """class M(pydantic.BaseModel): a: int; b: int; c: int; d: int; e: int
+it, many = M(a=1, b=1, c=1, d=1, e=1), pydantic.TypeAdapter(list[M])""",
+        "many.dump_json([it])",
+        "it.a = 2",
+    ),
+    "scipy": ("it = scipy.sparse.csr_matrix([[1, 0], [2, 3]])", "it.max()", "it.data[0] = 2"),
+    "sklearn": (
+        "it = sklearn.feature_extraction.text.CountVectorizer().fit(['red apple'])",
+        "it.transform(['red'])",
+        "it.binary = True",
+    ),
+}
+
+
+@pytest.mark.parametrize(
+    "package", [pytest.param(each, marks=pytest.mark.requires(package=each)) for each in LIBRARY_OBJECTS]
+)
+def test_an_object_of_a_library_may_be_used_but_not_changed(tmp_path, package):
+    source, use, change = LIBRARY_OBJECTS[package]
+    shop = f"import {package}\n{source}\ndef look(): {use}; return 1\ndef change(): {change}"
+    main = "print(look(), run())\nchange()\nprint(attempt())"
+    outputs = run_program(tmp_path, "joblib", f"from shop import change, look\n{ATTEMPT}", main, shop=shop)
+    assert outputs == ("1 1\nshop.it\n", "")
+
+
 def test_a_module_that_workers_do_not_import_may_differ(tmp_path):
     main = "import other\nother.RATE = 2\nprint(run())"
     assert run_program(tmp_path, "joblib", "def look(): return 1", main, other="RATE = 1") == ("1\n", "")
