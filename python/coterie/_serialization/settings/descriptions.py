@@ -476,7 +476,7 @@ class _PlainPickler(pickle.Pickler):
         self._numbers: dict[int, tuple[int, object]] = {}
 
     def reducer_override(self, thing: Any) -> Any:
-        kind = type(thing)
+        kind: Any = type(thing)
         if thing is str:
             return NotImplemented
         if issubclass(kind, DEFINITIONS):
