@@ -162,7 +162,7 @@ class ChunkManager(ChunkManagerEntrypoint[Any]):
             return da.from_dask(data).rechunk(chunks)
         return da.from_array(data, chunks, **settings)
 
-    def map_blocks(self, func: Callable[..., object], *args: Any, **settings: Any) -> da.Array:
+    def map_blocks(self, func: Callable[..., Any], *args: Any, **settings: Any) -> da.Array:
         if getattr(func, "__name__", None) == borrowed_xarray.DATE_FIELD:
             return _date_field(func, *args, **settings)
         return da.map_blocks(func, *args, **settings)

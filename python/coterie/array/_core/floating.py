@@ -99,7 +99,7 @@ def _by_numpy(operation: Map, inputs: list[ArrayNode], settings: _Settings) -> A
     if dtypes[0].kind not in "fc" and name not in _DIVISIONS:
         return None
     dtype = operation.dtype
-    function = (lambda block: block.astype(dtype)) if name == "cast" else vars(np).get(name)
+    function: Any = (lambda block: block.astype(dtype)) if name == "cast" else vars(np).get(name)
     if name != "cast" and not isinstance(function, np.ufunc):
         return None
     return _elementwise(function, name, inputs, dtypes, operation.shape, dtype, settings)

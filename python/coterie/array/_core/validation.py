@@ -109,7 +109,7 @@ def exact(block: NDArray, dtype: DType, name: str) -> NDArray:
     # The declared dtype may be narrower than the block's, as long as the conversion changes no element.
     rounds = dtype.kind in "fc" and (block.dtype.hasobject or np.can_cast(block.dtype, dtype, "same_kind"))
     if rounds:
-        is_changed = block.dtype.kind in "iufc" and np.any(np.isinf(converted) & np.isfinite(block))
+        is_changed = block.dtype.kind in "iufc" and bool(np.any(np.isinf(converted) & np.isfinite(block)))
     else:
         is_changed = not np.can_cast(block.dtype, dtype, "safe") and not np.array_equal(converted, block)
     if is_changed:
