@@ -328,7 +328,7 @@ def test_reductions_return_the_native_byte_order(name, dtype):
 
 def test_results_share_no_memory_with_their_sources() -> None:
     a = np.arange(5.0)
-    x = da.from_array(a)
+    x = da.from_array(a, copy=False)
     actual = x.compute()
     actual[:] = 9
     assert a.tolist() == [0, 1, 2, 3, 4]
