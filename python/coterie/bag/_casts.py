@@ -15,6 +15,8 @@ _MONTHS = 12
 _DAYS = 31
 # Matches a time without a date.
 _TIME = re.compile(r"\s*\d\d?:[\d:.]+\s*[A-Za-z]*\s*([+-][\d:]+)?")
+# Matches a time in whole seconds, written as in ISO 8601.
+_ISO_TIME = re.compile(r"[12]\d{3}-\d\d-\d\d([T ]\d\d:\d\d(:\d\d)?(Z|[+-]\d\d:\d\d)?)?")
 # The first number that has the eight digits of 20240131.
 _EIGHT_DIGITS = 10**7
 _PER_SECOND = {"s": 1, "ms": 10**3, "us": 10**6, "ns": 10**9}
@@ -39,6 +41,8 @@ def cast_column(values: Any, dtype: Any) -> Any:
     except (TypeError, ValueError, OverflowError) as error:
         error.add_note(f"This is in the column {values.name!r}: {remedy}.")
         raise
+    if target.kind == "M" and not isinstance(target, pd.ArrowDtype) and _keeps_times(inferred, converted):
+        return converted
     is_date = target.kind == "M" or isinstance(target, pd.PeriodDtype)
     if target.kind == "M" and (unit := re.search(r"\[([mun]s)\b", str(target))):
         check_unit(values.dropna(), unit[1], f"in the column {values.name!r}")
@@ -72,6 +76,13 @@ def check_unit(values: Iterable[Any], unit: str, place: str) -> None:
             f"{place}, {largest!r} would be read as {unit} and become a time in January 1970: convert the numbers "
             "to datetimes with map() first"
         )
+
+
+def _keeps_times(old: Any, new: Any) -> bool:
+    """Return True if a column of times needs no check of each value, which is slow."""
+    if old.dtype.kind == "M":
+        return bool(new.astype(old.dtype).equals(old))
+    return all(isinstance(value, str) and _ISO_TIME.fullmatch(value) for value in old.dropna().tolist())
 
 
 def _is_ambiguous(date: str) -> bool:

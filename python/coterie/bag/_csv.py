@@ -28,6 +28,8 @@ _CELL = 1 << 27
 _NUMBER = re.compile(r"\W*\d[\d\W]*")
 # Matches a cell that stands for a missing number.
 _MISSING = re.compile(r"\W*(n\W?a|nan|null|none)?\W*", re.IGNORECASE)
+# Matches a quoted cell on one line.
+_QUOTED = re.compile(r'"[^"\r\n]*"')
 
 
 class Format(NamedTuple):
@@ -162,7 +164,7 @@ def _layout(head: list[str], given: Format, text: Text) -> _Layout:
 
 def _spaced(head: list[str], dialect: Dialect) -> Dialect:
     """Make a space part of the delimiter if one follows each delimiter in the header, as in `name, city`."""
-    header = next(filter(str.strip, head), "")
+    header = _QUOTED.sub('""', next(filter(str.strip, head), ""))
     delimiter = dialect.get("delimiter", ",")
     is_spaced = header.count(delimiter) == header.count(f"{delimiter} ") > 0
     is_default = "dialect" not in dialect and delimiter != " "
@@ -190,7 +192,8 @@ def _title_lines(chosen: _Table, tables: list[_Table], start: int, path: str) ->
     possible = [(line, each) for each in tables if (line := each.header_behind_title(chosen)) is not None]
     if not possible:
         return 0
-    if evident := [line for each in tables if (line := each.evident_header())]:
+    is_one_column = tables[0].count(1) == len(tables[0].rows)
+    if evident := [line for _, each in possible if (line := each.evident_header(is_one_column))]:
         return min(evident)
     line, table = min(possible, key=lambda pair: pair[0])
     remedy = "restkey='rest'" if table is chosen else f"delimiter={chosen.dialect['delimiter']!r}"
@@ -213,7 +216,7 @@ class _Table:
         reader = _reader(head, dialect)
         sample, delimiter = "".join(head), reader.dialect.delimiter
         #: Whether the delimiter occurs, but only between quotes.
-        self.is_quoted = delimiter in sample and delimiter not in re.sub(r'"[^"\r\n]*"', "", sample)
+        self.is_quoted = delimiter in sample and delimiter not in _QUOTED.sub("", sample)
         start = 0
         # Ignore errors, because the sample may end inside quotes. Real errors are raised later, when the rows are read.
         with contextlib.suppress(csv.Error, ValueError):
@@ -239,11 +242,11 @@ class _Table:
         counts = Counter(sorted(map(len, self.rows[first:])))
         return max(counts, key=counts.__getitem__, default=0)
 
-    def evident_header(self) -> int | None:
+    def evident_header(self, is_one_column: bool) -> int | None:
         """Return the line of a header that is clearly below a title, or None.
 
         Such a header is the first of the widest rows and has no numbers. It stands above a column of numbers, or
-        below a blank line.
+        below a blank line. A blank line is not enough if the file also makes sense as one column.
         """
         widths = list(map(_filled, self.rows))
         width = max(widths, default=0)
@@ -256,14 +259,20 @@ class _Table:
         above, line, below = self.starts[at - 1 : at + 2]
         is_narrow = max(widths[:at]) == 1
         is_apart = line - above > 1 == below - line and (at == 1 or is_narrow)
+        # `name,` may be a header whose second column has no name. After a title, a spreadsheet pads the blank line too.
+        may_be_header = len(self.rows[0]) == width == 2 and not (
+            is_apart and self._head[line - 1].strip("\r\n")
+        )
         if self._names_numbers(at):
-            return line if is_narrow or is_apart else None
+            return line if (is_narrow or is_apart) and not may_be_header else None
+        if is_one_column or may_be_header:
+            return None
         # A blank line may also follow a header whose rows have extra cells.
         return line if is_apart and not self._is_prose(at) and (is_narrow or self._is_prose(0)) else None
 
     def _is_prose(self, at: int) -> bool:
         """Return whether a space follows a delimiter in a row, as in `Sales, 2026`."""
-        return f"{self.dialect.get('delimiter', ',')} " in self._head[self.starts[at]]
+        return f"{self.dialect.get('delimiter', ',')} " in _QUOTED.sub('""', self._head[self.starts[at]])
 
     def _names_numbers(self, at: int) -> bool:
         """Return whether a row has no numbers, but stands above a column of numbers."""
@@ -303,7 +312,7 @@ class _Table:
             # A title row is either narrower than the usual row, or has one filled cell (spreadsheets pad the rest).
             return line if usual > self.width or widths[0] == 1 else None
         # `chosen` may have guessed its delimiter from a title row, while the real header uses this table's delimiter.
-        is_one_cell = line in chosen.starts and _filled(chosen.rows[chosen.starts.index(line)]) == 1
+        is_one_cell = line in chosen.starts and len(chosen.rows[chosen.starts.index(line)]) == 1
         return line if is_one_cell and usual > widths[0] and count > max(1, len(widths) / 3) else None
 
 

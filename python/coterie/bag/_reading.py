@@ -203,7 +203,7 @@ def read_csv(
 
     - The delimiter is a comma, a semicolon, a tab or ``|``, or what a first line such as ``sep=;`` names.
     - A title is skipped if it is narrower than the header, and the header is below a blank line or above a column of
-      numbers. Other titles need `skiprows`.
+      numbers. Other titles need `skiprows`, as do those that could be the header of a valid file.
     - Blank lines and unnamed empty columns at the end are dropped. A row of empty cells is kept.
     - An unclosed quote or a duplicate column name raises `csv.Error`.
     - A short row is filled with `restval`. A row with extra cells raises `csv.Error`, unless `restkey` names a key for them.

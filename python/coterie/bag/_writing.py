@@ -32,8 +32,9 @@ if TYPE_CHECKING:
 NameFunction = Callable[[int], str] | None
 # How many drafts (temporary files) are renamed at once. In an object store, each rename takes two requests.
 _RENAMES = 16
-# Matches the default names of Dask's Parquet files, and of Spark's files.
-_PARTS_OF_OTHERS = re.compile(r"part\.\d+\.parquet|part-\d{5}(-.+)?")
+# These match the default names of Dask's Parquet files, and of Spark's files.
+_DASK_PART = re.compile(r"part\.\d+\.parquet")
+_SPARK_PART = re.compile(r"part-\d{5}(-.+)?")
 
 
 class Output:
@@ -139,11 +140,12 @@ def _series(names: set[str], prefix: str, suffix: str) -> set[str]:
 
 
 def _default_parts(names: set[str], pattern: str) -> set[str]:
-    """Return the parts that have default names, and those that match a pattern and are named `0.ENDING` and so on."""
-    firsts = filter(None, map(re.compile(r"0+(\..+)").fullmatch, fnmatch.filter(names, pattern)))
+    """Return the parts that have default names, and those that match a pattern and are Spark's or like `0.ENDING`."""
+    matching = fnmatch.filter(names, pattern)
+    firsts = filter(None, map(re.compile(r"0+(\..+)").fullmatch, matching))
     endings = {".part", ".parquet", *(first[1] for first in firsts)}
-    return set(filter(_PARTS_OF_OTHERS.fullmatch, names)).union(
-        *(_series(names, "", each) for each in endings)
+    return set(filter(_DASK_PART.fullmatch, names)).union(
+        filter(_SPARK_PART.fullmatch, matching), *(_series(names, "", each) for each in endings)
     )
 
 

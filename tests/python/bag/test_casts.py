@@ -37,6 +37,7 @@ def cast(values, dtype):
         ([20240131], "datetime64[ns]"),
         ([1.7e9, None], "datetime64[ms, UTC]"),
         (["12:30"], "datetime64[ns]"),
+        (["2024-01-02 10:00:00", "2024-01-02 10:00:00.5"], "datetime64[s]"),
         (["Jan 5 10:00:00"], "datetime64[s]"),
         (["abcdef"], "S3"),
         ([pd.Timestamp("2024-01-02 10:00:00.5")], "datetime64[s]"),

@@ -93,6 +93,10 @@ def test_quotes_spaces_and_trailing_delimiters_are_not_ambiguous(text: str, tmp_
         ("name\nDoe, John\nRoe, Jane\n", "skiprows=1"),
         ("a,b\n1,2\n\nx,y,z\n1,2,3\n4,5,6\n", "skiprows=3"),
         ("Staff\na,b\n", "skiprows=1"),
+        ("tags\n\nred|blue\nold|new\n", "skiprows=2.*delimiter=','"),
+        ("name,\n\nann,Oslo\nbob,Rome\n", "skiprows=2.*restkey="),
+        ("name,\n\nann,unknown\nbob,1\n", "skiprows=2.*restkey="),
+        ("name,\nann,unknown\nbob,1\n", "skiprows=1.*restkey="),
     ],
 )
 def test_a_file_that_would_lose_data_is_refused(text: str, cause: str, tmp_path: Path) -> None:
@@ -107,6 +111,9 @@ def test_a_file_that_would_lose_data_is_refused(text: str, cause: str, tmp_path:
         ('a,b\n1,"' + "x;y;z\n" * 9 + '"\n', {}),
         ("a,b,c\n" + "1,x|y|z|w\n" * 5, {}),
         ("a;b,c\n", {}),
+        ("tags,note\nred|blue,\nsize|1,\n", {}),
+        ('"Last, first"\n x\n', {}),
+        ('item,"Price, USD"\ntea,unknown\nmilk,5\n', {}),
         ("country,2026\nNorway,n/a\nSweden,5\n", {}),
         ("country,2026,note\nNorway,,x\nSweden,5,y\n", {}),
         ("a|b\nx\ny\n", {}),

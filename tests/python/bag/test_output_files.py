@@ -45,6 +45,7 @@ def create(names):
         (["part.0.parquet"], "out", None),
         (["0.txt", "1.txt"], "out", None),
         (["0.part"], "out/*.txt", None),
+        (["part-00000-a.csv"], "out", None),
         (["0.txt"], "out/*.txt", "day-{}".format),
         (["day-0.part", "day-1.part"], "out", "day-{}".format),
         (["may/0.txt", "may/1.txt"], "out/*.txt", "may/{}".format),
@@ -61,7 +62,7 @@ def test_old_parts_are_refused_before_anything_is_written(old, path, name_functi
     ("old", "path", "name_function"),
     [
         (["README.md", "2026.csv", "lookup.parquet"], "out", None),
-        (["notes.txt", "0.csv"], "out/*.txt", None),
+        (["notes.txt", "0.csv", "part-00000"], "out/*.txt", None),
         (["mon-0.txt", "mon-1.txt"], "out/*.txt", "tue-{}".format),
         (["20260101.part"], "out", ["20260102"].__getitem__),
         (["0.part"], ["out/1.part"], None),
