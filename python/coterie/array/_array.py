@@ -16,7 +16,7 @@ from coterie._base.borrowed import dask as borrowed_dask
 from coterie._distributed import layers
 from coterie.array import standard
 from coterie.array._core import adapters, base, chunking, explaining, interface
-from coterie.array._core.masks import has_mask, is_masked
+from coterie.array._core.masks import has_mask, has_masked_item, is_masked
 from coterie.array._core.resolver import boxed
 from coterie.array._core.state import BaseArray
 from coterie.array._core.types import ArrayLike, ChunksLike, DTypeLike, Function, NDArray, Shape
@@ -432,7 +432,7 @@ class Array(BaseArray):
 
     def __setitem__(self, key: object, value: Any) -> None:
         value = value if self.dtype.hasobject and not foreign.is_lazy(value) else foreign.admit(value)
-        if isinstance(value, list) and not self.dtype.hasobject and any(map(has_mask, value)):
+        if not self.dtype.hasobject and has_masked_item(value):
             value = elementwise.asarray(value)  # NumPy would drop the masks
         put = mask_rules.put if is_masked(self) or has_mask(value) else indexing.put
         base.assign(self, put(self, mask_rules.plain(foreign.admit_all(key)), value))

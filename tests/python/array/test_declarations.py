@@ -138,6 +138,37 @@ def test_negative_exponents_that_are_not_selected_raise_no_error():
     assert np.power(2, x, where=x >= 0, out=da.zeros_like(x)).compute().tolist() == [0, 0, 1, 2, 4]
 
 
+@pytest.mark.parametrize("divide", [np.divide, np.floor_divide, np.remainder])
+def test_masked_selections_can_be_divided(divide):
+    values = np.ma.array([-1, 0, 2, 3, 5], mask=[0, 0, 0, 1, 0])
+    selected = da.from_array(values, 2)[da.from_array(values.data, 2) >= 0]
+    assert divide(selected, 2).compute().tolist() == divide(values[1:], 2).tolist()
+    with np.errstate(all="ignore"):
+        assert divide(7, selected).compute().tolist() == divide(7, values[1:]).tolist()
+
+
+def test_quotients_are_masked_as_in_numpy_and_raise_no_error():
+    values = np.ma.array([0, 1e-310, 0.3, 3.9, 4, 1e308, np.inf, np.nan])
+    with np.errstate(all="ignore"):
+        expected = np.divide(values[:, None], values).mask
+    x = da.from_array(values, 3)
+    with np.errstate(all="raise"):
+        assert da.ma.getmaskarray(x[:, None] / x).compute().tolist() == expected.tolist()
+
+
+def test_powers_of_masked_elements_raise_no_error():
+    x = da.ma.masked_less_equal(da.from_array([-9.0, 0, 4], 2), 0)
+    with np.errstate(all="raise"):
+        assert (x**-1).compute().tolist() == [None, None, 0.25]
+        assert (x**0.5).compute().tolist() == [None, None, 2]
+
+
+def test_assigning_nested_lists_keeps_their_masks():
+    x = da.zeros((2, 2))
+    x[:] = [[1, np.ma.masked], [3, 4]]
+    assert x.compute().tolist() == [[1, None], [3, 4]]
+
+
 def test_errstate_reaches_the_tasks_of_a_dask_input():
     lazy = da.from_dask(1 / dask.array.arange(64.0, chunks=1)[::-1])
     with np.errstate(divide="raise"), pytest.raises(FloatingPointError):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Callable, Sequence
+from itertools import chain
 from typing import Any
 
 import numpy as np
@@ -123,6 +124,14 @@ def map_arrays(
     if type(thing) is dict:
         return {name: map_arrays(change, one, matches) for name, one in thing.items()}
     return thing
+
+
+def has_only_scalars(items: Sequence[Any]) -> bool:
+    """Whether evenly nested lists hold only numbers and text. For long lists, this is much faster than `map_arrays`."""
+    kinds = set(map(type, items))
+    if kinds and kinds <= {list, tuple}:
+        return has_only_scalars(list(chain.from_iterable(items)))
+    return all(issubclass(kind, np.generic) for kind in kinds - SCALARS)
 
 
 def arrays_in(things: object) -> list[Array]:

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from coterie.array._core.base import Array, state_of
+from coterie.array._core.base import Array, has_only_scalars, state_of
 from coterie.array._core.resolver import Resolver, Unresolved
 from coterie.array._core.types import DType, DTypeLike, NDArray
 from coterie.array._core.unresolved import promise
@@ -92,6 +92,13 @@ def unmasked(x: Array, function: object = None) -> Array:
 def has_mask(thing: object) -> bool:
     """Whether this is a masked array: a chunked one, or one of NumPy's."""
     return is_masked(thing) or isinstance(thing, np.ma.MaskedArray)
+
+
+def has_masked_item(thing: object) -> bool:
+    """Whether this is a list that holds a masked array at any depth."""
+    if not isinstance(thing, list) or has_only_scalars(thing):
+        return False
+    return any(has_mask(one) or has_masked_item(one) for one in thing)
 
 
 def parts_of(x: object) -> Masked | None:

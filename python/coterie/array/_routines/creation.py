@@ -11,7 +11,7 @@ import numpy as np
 
 from coterie._coterie import ArrayNode
 from coterie.array._core import calls, chunking
-from coterie.array._core.base import Array, from_node, known_shape, map_arrays, with_chunks
+from coterie.array._core.base import Array, from_node, has_only_scalars, known_shape, map_arrays, with_chunks
 from coterie.array._core.masks import has_mask
 from coterie.array._core.memory import from_numpy, snapshot
 from coterie.array._core.ownership import unlabeled
@@ -544,7 +544,8 @@ def from_array(
     if foreign.is_lazy(x) or foreign.is_delayed(x):
         x = foreign.admit(x)
         return x if isinstance(chunks, str) and chunks == "auto" else x.rechunk(chunks)
-    if isinstance(x, (list, tuple)) and _has_lazy_or_masked(x := foreign.admit_all(x)):
+    may_hold_arrays = isinstance(x, (list, tuple)) and not has_only_scalars(x)
+    if may_hold_arrays and _has_lazy_or_masked(x := foreign.admit_all(x)):
         return shapes.stack(x).rechunk(chunks)
     if getitem is None:
         x = unlabeled(decode_table(x))

@@ -40,10 +40,13 @@ def _elementwise(
     # When `elementwise.apply` calls this rule, `function` is a partial whose first argument is the ufunc.
     ufunc = function.args[0] if isinstance(function, functools.partial) else None
     domain = np.ma.core.ufunc_domain.get(ufunc)  # type: ignore[attr-defined]
+    if (ufunc in _FINITE or ufunc is np.sqrt) and isinstance(given[0], Array):
+        # As in NumPy, `**` raises no error for a masked base under `np.errstate`.
+        given[0] = elementwise.only_where(~mask, given[0], ufunc)
     if domain is not None and len(given) == 2 and ufunc not in _FINITE:
         # Only divisions have two operands and a restricted domain. Mask the quotients that would overflow, and
         # divide by one there, so that they raise no error under `np.errstate`.
-        mask = mask | elementwise.mapped(domain, "domain", list(map(elementwise.asarray, given)), bool)
+        mask = mask | _overflows(*given)
         if isinstance(given[1], Array):
             given[1] = elementwise.where(mask, np.ones((), given[1].dtype), given[1])
     elif domain is not None and ufunc not in _FINITE:
@@ -55,6 +58,18 @@ def _elementwise(
     if isinstance(data, tuple):
         return tuple(make(one, mask, fill_of(masked[0], one.dtype)) for one in data)
     return make(data, mask, fill_of(masked[0], data.dtype))
+
+
+def _overflows(dividend: object, divisor: object) -> Array:
+    """Return where a quotient is undefined or too large, as `numpy.ma` judges it."""
+    first, second = (elementwise.apply(np.absolute, one) for one in (dividend, divisor))
+    tiny = np.finfo(float).tiny
+    if "m" in (first.dtype.kind, second.dtype.kind):
+        result: Array = first * tiny >= second
+    else:
+        # This is the same test, in a form that neither underflows nor overflows under `np.errstate`.
+        result = first >= elementwise.where(second >= 4, np.float64(np.inf), second) * (1 / tiny)
+    return result
 
 
 def where(condition: ArrayLike, x: object, y: object) -> Array:
