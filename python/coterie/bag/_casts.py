@@ -70,7 +70,8 @@ def cast_column(values: Any, dtype: Any) -> Any:
 
 def check_unit(values: Iterable[Any], unit: str, place: str) -> None:
     """Refuse large numbers that all become times in January 1970, as seconds do if they are read as milliseconds."""
-    largest = max((abs(value) for value in values if isinstance(value, numbers.Real)), default=0)
+    sizes: list[Any] = [abs(value) for value in values if isinstance(value, numbers.Real)]
+    largest = max(sizes, default=0)
     if _EIGHT_DIGITS <= largest < _DAYS * 86400 * _PER_SECOND[unit]:
         raise ValueError(
             f"{place}, {largest!r} would be read as {unit} and become a time in January 1970: convert the numbers "

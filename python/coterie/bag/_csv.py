@@ -86,9 +86,10 @@ def rows(text: Text, given: Format, layout: _Layout | None = None) -> Iterator[d
             filled = _filled(cells)
             # An empty extra cell counts too: in `sofa,1,200,` it is the last column, which 200 has pushed out.
             if given.restkey is None and (filled > width or (filled and len(cells) > padded_width)):
+                location = f". {here.location()}" if here.location else ""
                 raise csv.Error(
                     f"a row has {len(cells)} cells, but there are {width} columns: put quotes around a cell that contains "
-                    f"{_reader((), dialect).dialect.delimiter!r}, or set restkey='rest' to keep extra cells. {here.location()}"
+                    f"{_reader((), dialect).dialect.delimiter!r}, or set restkey='rest' to keep extra cells{location}"
                 )
             if filled > width:
                 row[given.restkey] = cells[width:]

@@ -149,8 +149,8 @@ def _find_restored(address: int) -> object:
 
 def find_constants(modules: Iterable[str]) -> dict[int, object]:
     """Return the objects that these modules hold, and the sentinels of all others, by address."""
-    found = itertools.chain(_search(modules, lambda *_: False, set()), _find_sentinels())
-    return {id(value): value for _, value in found}
+    constants = itertools.chain(_search(modules, lambda *_: False, set()), _find_sentinels())
+    return {id(value): value for _, value in constants}
 
 
 def locate_unnamed(
@@ -166,8 +166,10 @@ def locate_unnamed(
     def is_named(module: str, name: object) -> bool:
         return module in named and name in (named[module].parts or {})
 
-    found = _search(modules, is_named, {each.address for module in named.values() for each in module.walk()})
-    addresses = {path: id(value) for path, value in found if name_kind(value) in kinds}
+    objects = _search(
+        modules, is_named, {each.address for module in named.values() for each in module.walk()}
+    )
+    addresses = {path: id(value) for path, value in objects if name_kind(value) in kinds}
     sentinels = {
         path: id(each) for path, each in _find_sentinels() if id(each) in held and not is_named(*path)
     }

@@ -369,8 +369,8 @@ def _age_of(stored: bytes) -> float:
 
 
 def _label_of(stored: bytes) -> tuple[str, float]:
-    found = _LABEL_FIELDS.match(stored, max(stored.rfind(_LABEL), 0))
-    return ("", 0.0) if found is None else (found[1].decode(), float(found[2]))
+    label = _LABEL_FIELDS.match(stored, max(stored.rfind(_LABEL), 0))
+    return ("", 0.0) if label is None else (label[1].decode(), float(label[2]))
 
 
 def _is_same(value: object, default: object) -> bool:

@@ -228,8 +228,8 @@ class QueueConsumer(Uncopied):
         # Wait for the other open requests. They may have taken items in `held` that are not yet recorded.
         self._settle()
         reserved = {key for key, _ in [*self.reservations.items]}  # their revisions have changed
-        found = {(entry.key, entry.mod_revision) for entry in held if entry.key not in reserved}
-        for key, revision in found - {*self.in_progress.items}:
+        stored = {(entry.key, entry.mod_revision) for entry in held if entry.key not in reserved}
+        for key, revision in stored - {*self.in_progress.items}:
             if (entry := self.context.kv.entry(key)) is not None and entry.mod_revision == revision:
                 self.chooser.current.give_back(StoredItem.of(entry).untried(), has_failed=False)
         self.requests.lost -= lost
