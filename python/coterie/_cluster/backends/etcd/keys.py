@@ -91,10 +91,10 @@ class EtcdKeys(EtcdServer, Keys):
                 return result | {"header": response["header"], "responses": joined}
             for at, (keys, entries) in enumerate(leased.items()):
                 if revision:
-                    leased = [*map(decode_entry, response["responses"][at]["response_range"].get("kvs", []))]
+                    rows = [*map(decode_entry, response["responses"][at]["response_range"].get("kvs", []))]
                 else:
-                    leased = [*self._leased(keys, timeout)]
-                entries.update((each[0], Entry(*each)) for each in self._completed(leased, None, timeout))
+                    rows = [*self._leased(keys, timeout)]
+                entries.update((each[0], Entry(*each)) for each in self._completed(rows, None, timeout))
             revision = int(response["header"]["revision"])
         raise TooLargeError(f"keys that may be locks keep appearing under the prefix: {_USE_DELETE}")
 
