@@ -6,7 +6,6 @@ their bundles decide how to regroup them. Checksums reveal a sender that gives o
 
 from __future__ import annotations
 
-import importlib
 import itertools
 import math
 import operator
@@ -385,8 +384,9 @@ def _announced(expression: Expression, budget: int, inputs: list[object]) -> lis
 def _announce(skipped: tasks.Skipped) -> None:
     """Warn Dask's client of skipped elements."""
     if skipped:
-        distributed: Any = importlib.import_module("distributed")  # optional
-        distributed.warn(tasks.summary(skipped), UserWarning)
+        from distributed import warn
+
+        warn(tasks.summary(skipped), UserWarning)
 
 
 def _continued(function: each.Function, carry: Part, part: Part, is_later: bool) -> tuple[Part, Part]:
