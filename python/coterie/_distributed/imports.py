@@ -259,7 +259,7 @@ def _import(name: str, source: Source) -> bool:
     module = sys.modules.get(name)
     if type(module) is ModuleType and name not in _finder.texts:  # the worker has imported it for itself
         file = vars(module).get("__file__")
-        is_plain = type(module.__loader__) is SourceFileLoader
+        is_plain = type(vars(module).get("__loader__")) is SourceFileLoader
         if _has_other_code(file, source) or (is_plain and modules.is_edited(module, str(file), source.text)):
             raise _refuse_code(name, file)
     try:
