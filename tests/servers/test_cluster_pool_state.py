@@ -148,7 +148,8 @@ def test_tasks_get_their_resources_on_ray(ray_address: str) -> None:
 def test_a_cluster_grows_from_nothing_for_a_pool_and_shrinks(tmp_path: Path) -> None:
     with distributed.LocalCluster(n_workers=0, threads_per_worker=1, **_LOCAL) as cluster:
         adaptive = cluster.adapt(minimum=0, maximum=2, interval="100ms")
-        with coterie.Pool(engine=cluster) as pool:
+        # `scale` closes a worker without waiting for its task, which must then run again.
+        with coterie.Pool(engine=cluster, retries=1) as pool:
             assert len(pool.map(meet, [tmp_path] * 2)) == 2
             adaptive.stop()
             cluster.scale(2)
