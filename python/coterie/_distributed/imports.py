@@ -24,6 +24,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, NamedTuple
 
+from coterie._base.contexts import contextmanager
 from coterie._distributed import modules
 from coterie._distributed.modules import Source
 from coterie._serialization.settings.digests import Digests, create_refusal, digest_module, find_differences
@@ -136,7 +137,7 @@ def _receive(*fields: Any) -> Program:
 _load = functools.lru_cache(8)(pickle.loads)
 
 
-@contextlib.contextmanager
+@contextmanager
 def running(sent: Program | bytes | None) -> Iterator[Report | None]:
     """Prepare for a task, or raise `ConfigError`. Provide a report if the task must return that instead of running."""
     program: Program | None = _load(sent) if isinstance(sent, bytes) else sent
@@ -170,7 +171,7 @@ class _Worker:
         # The earlier values of the named globals in modules that cannot be imported anew.
         self._original: Snapshot | None = None
 
-    @contextlib.contextmanager
+    @contextmanager
     def serving(self, program: Program) -> Iterator[Report | None]:
         with self._changed:
             report = None if program.token in self._checked else self._prepare(program)

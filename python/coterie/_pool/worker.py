@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import signal
 import sys
@@ -14,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from coterie._base import kernels
 from coterie._base.borrowed import stdlib
+from coterie._base.contexts import contextmanager
 from coterie._base.system.workers import accept_ctrl_c
 from coterie._coterie import PoolWorkerChannel, pool_follow
 from coterie._pool import copies, cpus, limits
@@ -192,7 +192,7 @@ def _initialize(setup: WorkerSetup, worker: int) -> None:
         initialized.watch_generators(setup.draws)
 
 
-@contextlib.contextmanager
+@contextmanager
 def _receiving_settings(setup: WorkerSetup) -> Iterator[None]:
     """Apply or compare the program's globals, around the initializer."""
     if setup.settings is None:

@@ -257,6 +257,20 @@ def test_a_shuffle_that_needs_dasks_cluster_runs_there(lengths: Any, client: Any
         np.testing.assert_allclose(ml.LinearRegression(engine=engine).fit(X, y).coef_, [2])
 
 
+def is_preparation(key):
+    """Whether a task only holds or checks the program's modules."""
+    return key[0].startswith(("program-", "compare-"))
+
+
+def replace_get(monkeypatch, client, replacement):
+    get = client.get
+
+    def choose(graph, keys, **options):
+        return (get if is_preparation(keys[0]) else replacement)(graph, keys, **options)
+
+    monkeypatch.setattr(client, "get", choose)
+
+
 @pytest.mark.slow
 @pytest.mark.requires(package="distributed")
 @pytest.mark.parametrize("moment", ["any", "submitting"])
@@ -265,7 +279,7 @@ def test_ctrl_c_in_fit_cancels_the_tasks_that_read_the_rows(client, tmp_path, mo
     if moment == "submitting":
         # The first graph reads the rows. The second is held back until Ctrl-C comes.
         submissions = iter([client.get, lambda *_, **__: wait_for_file(released)])
-        monkeypatch.setattr(client, "get", lambda *args, **options: next(submissions)(*args, **options))  # noqa: PLW0108 - each call takes the next one
+        replace_get(monkeypatch, client, lambda *args, **options: next(submissions)(*args, **options))  # noqa: PLW0108 - each call takes the next one
 
     def held_back(block: Any) -> Any:
         if not started.exists():
@@ -279,7 +293,9 @@ def test_ctrl_c_in_fit_cancels_the_tasks_that_read_the_rows(client, tmp_path, mo
         # Like a notebook, this keeps the traceback, whose frames refer to the tasks.
         with pytest.raises(KeyboardInterrupt) as _kept:
             ml.KMeans(2, engine=client).fit(X)
-        eventually(lambda: not client.cluster.scheduler.tasks, "the scheduler has tasks")
+        eventually(
+            lambda: all(map(is_preparation, [*client.cluster.scheduler.tasks])), "the scheduler has tasks"
+        )
     finally:
         released.touch()
 
@@ -302,15 +318,21 @@ def test_ctrl_c_before_the_wait_cancels_the_tasks(client, tmp_path, monkeypatch,
         wait_for_file(started)
         raise KeyboardInterrupt
 
-    if moment == "sent":
-        monkeypatch.setattr(client, "get", lambda *args, **options: interrupt(send(*args, **options)))
-    else:
+    def send_and_interrupt(*args, **options):
+        futures = send(*args, **options)
+        if moment == "sent":
+            interrupt(futures)
         monkeypatch.setattr("coterie._distributed.graph.new_bar", interrupt)
+        return futures
+
+    replace_get(monkeypatch, client, send_and_interrupt)
     X = da.from_array(TABLE, chunks=(10, -1)).map_blocks(held_back, dtype=float)
     jobs = {"fit": lambda: ml.KMeans(2, engine=client).fit(X), "sum": lambda: X.sum().compute(engine=client)}
     try:
         with pytest.raises(KeyboardInterrupt) as _kept:
             jobs[job]()
-        eventually(lambda: not client.cluster.scheduler.tasks, "the scheduler has tasks")
+        eventually(
+            lambda: all(map(is_preparation, [*client.cluster.scheduler.tasks])), "the scheduler has tasks"
+        )
     finally:
         released.touch()

@@ -233,6 +233,7 @@ def test_spawned_workers_get_a_modules_settings_and_keep_what_they_have_loaded(t
     (tmp_path / "model.py").write_text(module)
     cells = [
         "import coterie, model, multiprocessing; multiprocessing.set_start_method('spawn'); model.RATE = 2",
-        "with coterie.Pool(1) as pool: pool.apply(model.load); print(*pool.apply(model.get))",
+        "pool = coterie.Pool(1, settings=['model.RATE'])",
+        "with pool: pool.apply(model.load); print(*pool.apply(model.get))",
     ]
     assert output_of("-c", NOTEBOOK, *cells, cwd=tmp_path) == "2 loaded\n"

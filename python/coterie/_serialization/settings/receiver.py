@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import pickle
 import sys
@@ -12,6 +11,7 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
+from coterie._base.contexts import contextmanager
 from coterie._serialization.namespaces import WorkerNamespace
 from coterie._serialization.settings.comparison import Comparison, Expected
 from coterie._serialization.settings.descriptions import Describer, Description, read_parts
@@ -73,7 +73,7 @@ class Receiver:
             self._compared.clear()
             self._withheld.clear()
 
-    @contextlib.contextmanager
+    @contextmanager
     def importing(self, *, is_news: bool = True) -> Iterator[None]:
         """Apply the settings after the outermost block, because the program too has changed them after its imports.
 
@@ -139,7 +139,7 @@ class Receiver:
                 parts = {key: each for key, each in (earlier.parts or {}).items() if key != name}
                 self._applied[module] = earlier._replace(parts=parts)
 
-    @contextlib.contextmanager
+    @contextmanager
     def initializing(self) -> Iterator[None]:
         """Apply the settings before an initializer, and again after it, since it may open what could not be copied."""
         with self.importing():

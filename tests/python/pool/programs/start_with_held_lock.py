@@ -37,6 +37,6 @@ hold, need = {"handler": (hold_handler, need_handler), "module": (hold_module, n
 thread = threading.Thread(target=hold, daemon=True)
 thread.start()
 held.wait(30)
-with coterie.Pool(2) as pool:
+with coterie.Pool(2, settings=[]) as pool:  # the half-imported module differs from the workers'
     print(pool.map_async(need, range(4)).get(30))
 release.set()
