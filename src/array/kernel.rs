@@ -340,14 +340,15 @@ pub(super) fn with_sum(first: Fusible, is_sum: bool) -> Option<Kernel> {
     })
 }
 
-/// Whether NumPy's loop for an operation is to be used on this CPU even if the engine has one. The engine's loops for
-/// these functions are for CPUs with AVX2 but without AVX-512, on which NumPy's are several times as slow.
-pub fn prefers_numpy(name: &str) -> bool {
+/// Whether NumPy's loop for an operation is faster on this CPU than the engine's, and as accurate.
+pub fn prefers_numpy(name: &str, operand: DType) -> bool {
     #[cfg(target_arch = "x86_64")]
-    if is_modern() && !is_x86_feature_detected!("avx512f") {
-        return false;
+    if is_modern() {
+        // NumPy's `exp` and `log` in single precision are off by more than 2 ULP.
+        return is_x86_feature_detected!("avx512f")
+            && matches!((name, operand), ("tanh" | "log1p" | "log10", _) | ("exp" | "log", F64));
     }
-    matches!(name, "tanh" | "log1p" | "log10")
+    matches!((name, operand), ("tanh" | "log1p" | "log10", _))
 }
 
 /// Returns the loop for the operation that NumPy calls `name` on operands of this type, and the type of its

@@ -186,10 +186,10 @@ impl ArrayNode {
     fn map(py: Python<'_>, name: &str, inputs: Vec<Self>, shape: Vec<usize>) -> PyResult<Option<Self>> {
         let inputs = expressions(inputs);
         let own = ExpressionNode::map(name, &inputs, &shape).map(Self);
-        if own.is_some() && !kernel::prefers_numpy(name) {
+        let Some(first) = inputs.first() else { return Ok(None) };
+        if own.is_some() && !kernel::prefers_numpy(name, first.dtype) {
             return Ok(own);
         }
-        let Some(first) = inputs.first() else { return Ok(None) };
         let Some(ufunc) = ufuncs::find(py, name, first.dtype, inputs.len())? else { return Ok(own) };
         // SAFETY: the loop was found for these inputs.
         Ok(Some(Self(unsafe { ExpressionNode::map_ufunc(name, ufunc, &inputs, &shape) })))
