@@ -11,7 +11,7 @@ import pickle
 import sys
 import weakref
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 from coterie._base.system.libraries import mapped_path
 from coterie._coterie import PoolCore
@@ -23,18 +23,8 @@ if TYPE_CHECKING:
 
 # A file's device and inode.
 _FileId = tuple[int, int]
-
-
-class _Region(NamedTuple):
-    """The arguments with which an `np.memmap` was opened."""
-
-    path: str
-    file_id: _FileId
-    dtype: Any
-    offset: int
-    shape: tuple[int, ...]
-    order: str
-
+# The arguments with which an `np.memmap` was opened: path, the file's id, dtype, offset, shape and order.
+_Region = tuple[str, _FileId, Any, int, tuple[int, ...], Any]
 
 # The file of each mapping that has been sent, or None if its path did not lead to it.
 _file_ids: weakref.WeakKeyDictionary[mmap.mmap, _FileId | None] = weakref.WeakKeyDictionary()
@@ -106,7 +96,7 @@ def _address(array: Array) -> int:
 
 
 def _open_view(
-    fields: tuple[Any, ...],
+    region: _Region,
     kind: Any,
     shape: tuple[int, ...],
     dtype: Any,
@@ -115,16 +105,15 @@ def _open_view(
 ) -> object:
     import numpy as np  # the pool works without it
 
-    region = _Region(*fields)
+    path, file_id, mapped_dtype, offset, mapped_shape, order = region
     if (mapped := _opened.get(region)) is None:
-        if _identify(region.path) != region.file_id:
+        if _identify(path) != file_id:
             raise TaskError(
-                f"{region.path} was deleted or replaced while its memory map was on the way to a worker: keep the "
+                f"{path} was deleted or replaced while its memory map was on the way to a worker: keep the "
                 "file until the call ends, or pass a copy, np.array(x)"
             )
         # Keep the original layout, from which joblib derives that of a view.
-        layout: Any = region.dtype, "r", region.offset, region.shape, region.order
-        mapped = _opened[region] = np.memmap(region.path, *layout)
+        mapped = _opened[region] = np.memmap(path, mapped_dtype, "r", offset, mapped_shape, order)
     view = np.ndarray.__new__(kind, shape, dtype, mapped.ravel("K").view("u1"), start, strides)
     view.__array_finalize__(mapped)  # which gives a memory map its `filename`, `offset` and `mode`
     return view

@@ -9,17 +9,19 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sized
-from typing import Any, Generic, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast
 
 from coterie._base.system.workers import wait_in_slices
 from coterie._coterie import PoolFunction
-from coterie._pool.backends.core import Job, Map
 from coterie._pool.chunks import Chunks
 from coterie._pool.functions import ONE, CallStyle, Function
 from coterie._pool.progress import INTERVAL, Bar, bar as new_bar
 from coterie._pool.remedies import capped_chunksize
 from coterie._pool.runtime import Calls, Runtime, TerminatedError
-from coterie._pool.whole_chunks import WholeChunks
+
+if TYPE_CHECKING:
+    from coterie._pool.backends.core import Job, Map
+    from coterie._pool.whole_chunks import WholeChunks
 
 R = TypeVar("R")
 F = TypeVar("F", bound=Function)
@@ -46,7 +48,7 @@ class AsyncResult(multiprocessing.pool.AsyncResult, Generic[R]):  # type: ignore
 
     # Whether the pool was terminated before the result arrived.
     _is_lost = False
-    _job: Job | None = None
+    _job = cast("Job | None", None)  # no annotation, which `typing.get_type_hints` could not resolve
     # The call's index within its job, if this is the result of one call and not of a map.
     _index: int | None = None
 
@@ -311,6 +313,8 @@ class MapResult(AsyncResult[list[R]]):
         chunksize = max(1, capped_chunksize(chunksize, CHUNK_MAX))
         self._chunksize = chunksize
         if runtime.backend.options.whole_chunks and chunksize > 1:
+            from coterie._pool.whole_chunks import WholeChunks  # seldom needed
+
             self._whole = WholeChunks(func, style, chunksize)
             func = self._whole.function
             style = ONE

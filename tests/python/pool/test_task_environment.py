@@ -134,7 +134,7 @@ def test_the_limit_of_openblas_starts_no_threads_in_forked_workers() -> None:
 
 
 @pytest.mark.slow
-def test_starting_a_pool_imports_no_slow_optional_module() -> None:
+def test_starting_a_pool_imports_no_module_that_it_does_not_need() -> None:
     program = """
 import multiprocessing.pool, sys
 # On Python 3.14, the pool's base class loads it through `traceback`. Another import would bring it back.
@@ -143,7 +143,8 @@ import coterie
 with coterie.Pool(2) as pool:
     assert pool.map(abs, [-1, -2]) == [1, 2]
 slow = {"cloudpickle", "multiprocessing.spawn", "dataclasses", "hashlib", "numpy", "asyncio"}
-print(sorted(slow & set(sys.modules)))
+unused = {"coterie._pool.backends.core", "coterie._pool.whole_chunks", "coterie._serialization.imported"}
+print(sorted((slow | unused) & set(sys.modules)))
 """
     output = output_of("-c", program)
     assert output == "[]\n"

@@ -19,7 +19,6 @@ from coterie._pool.starters import CHECKED_FORK, FRESH, Starter
 from coterie._pool.starters.templates import ForkedTemplate, ReserveTemplate
 from coterie._pool.template import Plan
 from coterie._pool.worker import WorkerSetup
-from coterie._serialization.imported import ImportedNamespace
 
 _start_method = stdlib.StartMethod()
 
@@ -52,6 +51,7 @@ def choose_starter(
     kind = "Process" if options.is_executor else "PoolWorker"
     if chosen in ("spawn", "forkserver") or not CAN_FORK:
         from coterie._pool.starters.interpreters import ByContext  # a pool that forks does not need it
+        from coterie._serialization.imported import ImportedNamespace  # nor this
 
         spawning = options.context or multiprocessing.get_context("spawn" if chosen == FRESH else chosen)
         starter: Starter = ByContext(spawning, setup, kind, relay, options.interpreter)
