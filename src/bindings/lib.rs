@@ -13,6 +13,7 @@ mod array;
 mod awaitables;
 mod bag;
 mod bell;
+mod builtins;
 mod cached;
 mod cluster;
 mod errors;
@@ -52,6 +53,8 @@ mod _coterie {
     };
     #[pymodule_export]
     use super::bell::Bell;
+    #[pymodule_export]
+    use super::builtins::{builtin_replace, builtin_restore};
     #[pymodule_export]
     use super::cluster::backup::BackupKeys;
     #[pymodule_export]

@@ -18,6 +18,10 @@ thread_local! {
     static IS_SIMULATED: Cell<bool> = const { Cell::new(false) };
 }
 
+pub(crate) fn is_simulated_thread() -> bool {
+    IS_SIMULATED.get()
+}
+
 /// Refuses a real client in a simulation, where it would change a real store unnoticed.
 pub(super) fn check_thread(client: &Client) -> PyResult<()> {
     if IS_SIMULATED.get() && !client.is_simulated() {

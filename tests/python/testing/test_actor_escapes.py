@@ -1,93 +1,15 @@
-"""The summary names the real clocks that actors read, and Django's local-memory caches are reset."""
+"""The summary names the clocks of SQL that actors read, and Django's local-memory caches are reset."""
 
-import dataclasses
-import logging
-import sched
 import sqlite3
-import time
 from contextlib import closing
-from datetime import datetime
 
 import pytest
-import sqlalchemy
 
 from coterie.testing import actors
 from coterie.testing._actors.replacements.real_clocks import _has_clock_in_where
 from support.actors.simulation import calm, report_of, running
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")
-
-
-def test_a_clock_in_a_default_argument_of_a_library_is_named(remarks):
-    def plan():
-        sched.scheduler().enter(60, 0, print)
-
-    running(plan)()
-    [remark] = remarks
-    line = plan.__code__.co_firstlineno + 1
-    assert f"escapes.py:{line} calls the real time.monotonic, which sched has kept" in remark
-    assert "pass a lambda that calls time.monotonic" in remark
-
-
-def test_a_clock_that_a_dataclass_has_kept_is_named_where_the_object_is_created(remarks):
-    @dataclasses.dataclass
-    class Lease:
-        start: float = dataclasses.field(default_factory=time.time)
-
-    def claim():
-        Lease()
-
-    running(claim)()
-    [remark] = remarks
-    line = claim.__code__.co_firstlineno + 1
-    assert f"escapes.py:{line} calls the real time.time, which a dataclass has kept" in remark
-
-
-def test_a_kept_clock_is_named_if_the_first_seed_does_not_reach_it(remarks):
-    calls = []
-
-    @actors(seeds=3, faults=[])
-    def test(world):
-        calls.append(None)
-        world.start(lambda: len(calls) > 2 and sched.scheduler().enter(60, 0, print))
-        world.run()
-
-    test()
-    assert any("which sched has kept" in remark for remark in remarks)
-
-
-def test_a_clock_is_named_without_a_line_of_the_users(remarks):
-    calm(lambda world: world.start(sched.scheduler().enter, 60, 0, print) and world.run() and None)()
-    assert "sched.py:" in remarks[0]
-
-
-@pytest.mark.parametrize(("default", "count"), [(datetime.now, 1), (lambda: datetime.now(), 0)])  # noqa: DTZ005, PLW0108
-def test_a_clock_in_the_default_of_a_column_is_named(remarks, tmp_path, default, count):
-    column = sqlalchemy.Column("at", sqlalchemy.DateTime, default=default)
-    table = sqlalchemy.Table("visits", sqlalchemy.MetaData(), column)
-    engine = sqlalchemy.create_engine(f"sqlite:///{tmp_path}/visits.db", poolclass=sqlalchemy.NullPool)
-    table.create(engine)
-
-    def visit():
-        with engine.begin() as connection:
-            connection.execute(table.insert())
-
-    running(visit)()
-    assert ["real datetime.now, which sqlalchemy" in remark for remark in remarks] == [True] * count
-
-
-def test_a_clock_in_the_default_of_a_django_field_is_named(remarks):
-    field = pytest.importorskip("django.db.models").FloatField(default=time.time)
-    running(field.get_default)()
-    assert "real time.time, which django.db.models.fields has kept" in remarks[0]
-
-
-def test_logging_gets_no_remark(remarks):
-    logger = logging.Logger("shop")  # noqa: LOG001 - it must not outlive the test
-    logger.addFilter(lambda _: sched.scheduler().enter(60, 0, print))
-    logger.addHandler(logging.NullHandler())
-    running(lambda: logger.critical("sold"))()
-    assert remarks == []
 
 
 @pytest.mark.parametrize(

@@ -182,6 +182,40 @@ def test_a_lock_of_an_object_whose_constructor_connects_waits_in_simulated_time(
     test()
 
 
+@pytest.mark.parametrize(
+    "source",
+    [
+        "client = coterie.connect(); client.kv['stock'] = '3'; client.counter('sold').add(2)",
+        "with coterie.connect() as a, coterie.connect() as b: a.kv['stock'] = '3'; b.counter('sold').add(2)",
+        """
+        async def fill(client):
+            await client.kv.put("stock", "3")
+            await (await client.counter("sold")).add(2)
+
+        asyncio.run(fill(coterie.aio.connect()))
+        """,
+    ],
+    ids=["a kept client", "closed clients", "its own event loop"],
+)
+def test_what_it_stores_without_an_address_begins_each_run(module_with, monkeypatch, remarks, source):
+    monkeypatch.delenv("COTERIE_URL", raising=False)
+    load = module_with(f"import asyncio, coterie, coterie.aio\n{textwrap.dedent(source)}")
+
+    @calm
+    def test(world):
+        assert "visited" not in world.client.kv
+        world.client.kv["visited"] = "yes"
+        world.start(load)
+        world.start(load)
+        world.run()
+        assert world.client.kv.pop("stock") == b"3"
+        assert world.client.counter("sold").add() == 3
+
+    test()
+    test()  # a later test finds the module imported
+    assert remarks == []
+
+
 def test_an_error_after_such_a_connect_gets_no_second_try(module_with, monkeypatch, capsys):
     monkeypatch.delenv("COTERIE_URL", raising=False)
     load = module_with("import coterie; print('executed'); coterie.connect(); coterie.connect(timeout=-1)")
@@ -194,24 +228,8 @@ def test_an_error_after_such_a_connect_gets_no_second_try(module_with, monkeypat
     running(fail)()
 
 
-@pytest.mark.parametrize(
-    "source",
-    [
-        "import coterie; coterie.connect('nonsense://').kv.put('color', 'red')",
-        """
-        import asyncio, coterie.aio
-
-        async def main():
-            await coterie.aio.connect().kv.put("color", "red")
-
-        asyncio.run(main())
-        """,
-    ],
-    ids=["a wrong address", "its own event loop"],
-)
-def test_another_failed_import_runs_again_in_the_simulation(module_with, monkeypatch, source):
-    monkeypatch.delenv("COTERIE_URL", raising=False)
-    load = module_with(source)
+def test_another_failed_import_runs_again_in_the_simulation(module_with):
+    load = module_with("import coterie; coterie.connect('nonsense://').kv.put('color', 'red')")
     colors = []
 
     @calm

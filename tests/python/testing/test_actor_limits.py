@@ -1,14 +1,11 @@
-"""What lies at the edge of the simulation: longer pauses, file locks, models with a database, and time-machine."""
+"""What lies at the edge of the simulation: longer pauses, file locks, and models with a database."""
 
 import asyncio
-import datetime as dt
 import linecache
 import os
 import sqlite3
-import sys
 import time
 from contextlib import closing
-from importlib.metadata import version
 
 import pytest
 
@@ -16,7 +13,6 @@ import coterie
 from coterie._base.inspection.sources import read_tree
 from coterie.testing import ActorWorld, actors, replay
 from support.actors.simulation import calm, replay_arguments, report_of, running
-from support.programs import output_of, read_program
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")
 
@@ -133,17 +129,6 @@ def test_flock_refuses_in_an_actor_what_it_refuses_outside():
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(
-    sys.version_info >= (3, 12), reason="only Python 3.11 refuses a second `settrace` at a time"
-)
-def test_threads_can_be_traced_after_an_actor_has_locked_a_file(tmp_path):
-    pytest.importorskip("fcntl")
-    program = tmp_path / "program.py"
-    program.write_text(read_program(__file__, "trace_after_flock.py"), encoding="utf-8")
-    assert output_of(program, cwd=tmp_path).splitlines()[-1] == "400000"
-
-
-@pytest.mark.slow
 def test_a_lock_that_a_crash_cannot_free_is_named(tmp_path):
     lock = tmp_path / "lock"
 
@@ -252,26 +237,3 @@ def test_a_world_can_be_made_from_a_simulation_alone(tmp_path):
         bank.charge("tea")
 
     test()
-
-
-# time-machine
-
-
-@pytest.mark.requires(package="time_machine")
-def test_a_travel_works_or_is_refused():
-    time_machine = pytest.importorskip("time_machine")
-
-    def bill():
-        with time_machine.travel(dt.datetime(2031, 1, 15, tzinfo=dt.UTC)):
-            return dt.datetime.now(dt.UTC).year
-
-    @calm
-    def test(world):
-        biller = world.start(bill)
-        world.run()
-        assert biller.result == 2031
-
-    if version("time-machine").startswith("2.18."):
-        assert "install time-machine 2.19" in report_of(test, coterie.ConfigError)
-    else:
-        test()

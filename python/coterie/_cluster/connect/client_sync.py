@@ -32,7 +32,7 @@ from coterie._cluster.connect.directories import LocalDirectory
 from coterie._cluster.connect.environment import DEFAULTS
 from coterie._cluster.connect.following_cores import open_following
 from coterie._cluster.connect.hosted_sync import open_hosted
-from coterie._cluster.connect.urls import capabilities_of, open_core, origin_for, rejoin_simulation_if_needed
+from coterie._cluster.connect.urls import capabilities_of, open_core, origin_for
 from coterie._cluster.recipes.barriers_sync import ClusterBarrier
 from coterie._cluster.recipes.caches.caches_sync import cached, origins
 from coterie._cluster.recipes.caches.interface_sync import CachedFunction
@@ -194,7 +194,6 @@ def connect(
     ...         print(client.kv.get("color"), lock.token)
     b'red' 3
     """
-    rejoin_simulation_if_needed(url)
     origin = origin_for(Client, url, timeout=timeout, grace=grace, cluster=cluster, secret=secret, tls=tls)
     return open_client(origin)
 

@@ -42,17 +42,11 @@ for _kind in (_coterie.ClientCore, _coterie.ClientHold, _coterie.ClientWatch, _c
 
 
 class _SimulatedImport(threading.local):
-    #: While the thread has left its simulation to import a module, this function takes it back early.
-    rejoin: Callable[[], None] | None = None
+    #: While the thread has left its simulation to import a module, this function returns the default address.
+    address: Callable[[], str] | None = None
 
 
 simulated_import = _SimulatedImport()
-
-
-def rejoin_simulation_if_needed(url: str | None) -> None:
-    """Let a simulated test's import go on in the simulation, if it has no address of another cluster."""
-    if url is None and simulated_import.rejoin is not None and variable("URL") is None:
-        simulated_import.rejoin()
 
 
 def origin_for(kind: type[PortableClient], url: str | None, **options: object) -> Origin:
@@ -63,7 +57,9 @@ def origin_for(kind: type[PortableClient], url: str | None, **options: object) -
     for guard in simulated.guards:
         guard()
     if url is None:
-        if (url := variable("URL")) is None:
+        if (url := variable("URL")) is None and simulated_import.address is not None:
+            url = simulated_import.address()
+        if url is None:
             raise ConfigError(
                 "connect() needs an address: pass one, such as coterie://host:7433, or set COTERIE_URL"
             )

@@ -24,7 +24,6 @@ from coterie.testing._actors.instrumentation.accesses import (
     rebound_names,
 )
 from coterie.testing._actors.instrumentation.values import Values
-from coterie.testing._actors.replacements import file_locks, real_clocks
 from coterie.testing._actors.simulator.events import Event, Site
 from coterie.testing._actors.simulator.objects import contents_of, has_state, is_a, is_users
 from coterie.testing._actors.simulator.plans import MOMENTS, Step
@@ -184,13 +183,9 @@ class Effects:
         if access and self._is_shared(access, frame):
             self._mark(self._positions[thread], may_write=access.may_write, is_call=True)
 
-    def on_compiled_call(self, frame: FrameType, event: str, function: object) -> None:
+    def on_compiled_call(self, _frame: FrameType, event: str, function: object) -> None:
         """Count the use of a file as an effect. This is a profile function."""
-        if event != "c_call":
-            return
-        file_locks.note_compiled_call(function)
-        real_clocks.note_compiled_call(function, frame)
-        if id(function) in _FILE_FUNCTIONS and current.thread in self._positions:
+        if event == "c_call" and id(function) in _FILE_FUNCTIONS and current.thread in self._positions:
             self._mark(self._positions[current.thread], may_write=True, is_call=True)
 
     def on_atomic_effect(self, thread: Thread, *, may_write: bool) -> None:

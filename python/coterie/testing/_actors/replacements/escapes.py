@@ -7,7 +7,6 @@ import sys
 from types import FrameType
 from typing import Any
 
-from coterie.testing._actors.replacements import file_locks, real_clocks
 from coterie.testing._actors.replacements.databases.statements import SHARED_CONNECTION
 from coterie.testing._actors.replacements.outside import Outside
 from coterie.testing._actors.simulator.events import callers, site_of
@@ -30,8 +29,6 @@ class Escapes:
     def _profile(self, frame: FrameType, event: str, function: Any) -> None:
         if event != "c_call" or current.thread is None:
             return
-        file_locks.note_compiled_call(function)
-        real_clocks.note_compiled_call(function, frame)
         if getattr(function, "__qualname__", "").startswith("SimpleQueue.put"):
             self._outside.note_signal(site_of(frame))
         elif problem := _problem_of(function, frame):

@@ -1,17 +1,11 @@
-"""Lets actors wait for the locks of `fcntl.flock` in simulated time, and frees them when their process ends.
-
-`lock` replaces that function during a test. Only an audit hook can intercept an original that a program has kept. A hook
-cannot be removed, and slows down functions such as `id`, so it is added only when an actor is seen to call an original.
-"""
+"""Lets actors wait for the locks of `fcntl.flock` in simulated time, and frees them when their process ends."""
 
 from __future__ import annotations
 
 import contextlib
 import functools
 import os
-import sys
 import weakref
-from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from coterie._base.system import files
@@ -35,41 +29,16 @@ class _Claim(NamedTuple):
 _claims = weakref.WeakKeyDictionary[Simulation, dict[int, _Claim]]()
 
 
-def lock(flock: Callable[..., None], file: Any, operation: int, /) -> None:
-    """Call the original `flock`, after waiting in simulated time for the other actors' locks."""
+def before_flock(_module: object, file: Any, operation: int, /) -> object:
+    """Wait in simulated time for the other actors' locks, and let the original `flock` run."""
     __tracebackhide__ = True
     descriptor = file.fileno() if hasattr(file, "fileno") else file
     if isinstance(descriptor, int):
-        _before_flock(descriptor, operation)
-    with really():
-        flock(file, operation)
+        _claim(descriptor, operation)
+    return NotImplemented
 
 
-def note_compiled_call(function: object) -> None:
-    """Add the audit hook, if an actor is about to call the original `flock`."""
-    if current.thread is not None and getattr(function, "__name__", "") == "flock":
-        _add_hook()
-
-
-@functools.cache
-def _add_hook() -> None:
-    """Call `_on_flock` for its event, and run no Python code for any other.
-
-    Python code could switch threads during the event of `sys.settrace`, and Python 3.11 then refuses that call in
-    the other thread. So one built-in function assigns each event's arguments to an attribute, and another drops them.
-    """
-    events = type("Events", (), {"fcntl.flock": property(fset=_on_flock)})()
-    sys.addaudithook(functools.partial(setattr, events))
-    sys.addaudithook(vars(events).pop)
-
-
-def _on_flock(_events: object, arguments: tuple[Any, ...]) -> None:
-    __tracebackhide__ = True
-    if current.thread is not None:
-        _before_flock(*arguments)
-
-
-def _before_flock(descriptor: int, operation: int) -> None:
+def _claim(descriptor: int, operation: int) -> None:
     __tracebackhide__ = True
     thread: Any = current.thread
     simulation = current.simulation

@@ -13,7 +13,6 @@ from typing import Any
 
 from coterie._base import simulated
 from coterie._base.borrowed import anyio, starlette
-from coterie.testing._actors.replacements import time_travel
 from coterie.testing._actors.replacements.databases import postgres, sqlite
 from coterie.testing._actors.replacements.patches import Replacement, replacing
 from coterie.testing._actors.simulator.simulation import current
@@ -144,7 +143,6 @@ _ADAPTERS: dict[str, Callable[[], contextlib.AbstractContextManager[None]]] = {
     "psycopg": postgres.adapted,
     "sqlalchemy": lambda: replacing(_adapt_sqlalchemy()),
     "starlette.testclient": lambda: replacing(_adapt_starlette()),
-    "time_machine": time_travel.guarded,
     "sqlite3": lambda: replacing(sqlite.replacements()),
 }
 

@@ -1,13 +1,11 @@
 """Runs the first import of a module outside the simulation, as if it had happened before the test.
 
-If the module calls `connect` without an address, the rest of the import runs in the simulation.
+If the module calls `connect` without an address, it gets a store in memory, with whose keys each run then begins.
 """
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-import functools
 import random
 import sys
 import threading
@@ -19,6 +17,7 @@ from typing import Any
 from coterie._cluster.connect.urls import simulated_import
 from coterie.exceptions import CoterieError
 from coterie.testing._actors.replacements import patches
+from coterie.testing._actors.replacements.fixtures import ImportStore
 from coterie.testing._actors.simulator.simulation import become, current, really
 
 
@@ -33,9 +32,7 @@ importing = _Importing()
 class Imports:
     """A finder for `sys.meta_path`. Each import runs in a ``with`` block of `adopting`, which gets its spec."""
 
-    def __init__(
-        self, adopting: Callable[[ModuleSpec], contextlib.AbstractContextManager[Callable[[], None]]]
-    ) -> None:
+    def __init__(self, adopting: Callable[[ModuleSpec], contextlib.AbstractContextManager[object]]) -> None:
         self._adopting = adopting
         # The modules that were imported outside the simulation. A test that imports one again wants it for one run.
         self._imported: set[str] = set()
@@ -72,10 +69,10 @@ class Imports:
         return spec
 
     @contextlib.contextmanager
-    def outside(self, spec: ModuleSpec) -> Iterator[None]:
+    def outside(self, spec: ModuleSpec) -> Iterator[ImportStore | None]:
         """Make the calling thread a real one during a ``with`` block, and prepare what it imports for the runs."""
         if (thread := current.thread) is None:
-            yield
+            yield None
             return
         simulation = current.simulation
         known = set(sys.modules) - {spec.name}
@@ -88,34 +85,18 @@ class Imports:
             random.seed()
             absence.callback(self._replace_in_new_modules, known)
             absence.enter_context(patches.lifted())
-            adopt_locks = absence.enter_context(self._adopting(spec))
-            simulated_import.rejoin = functools.partial(_rejoin, absence, _running_loop())
-            absence.callback(setattr, simulated_import, "rejoin", None)
-            yield
-            if current.thread is not None:  # it has rejoined the simulation
-                with really():
-                    adopt_locks()
+            absence.enter_context(self._adopting(spec))
+            store = absence.enter_context(contextlib.closing(ImportStore(spec, simulation)))
+            simulated_import.address = store.address
+            absence.callback(setattr, simulated_import, "address", None)
+            yield store
 
     def _replace_in_new_modules(self, known: set[str]) -> None:
-        names = set(sys.modules) - known
-        self._exposed |= names  # some may still be running, after `_rejoin`
-        self._replacements.enter_context(patches.extended_to(names))
+        self._replacements.enter_context(patches.extended_to(set(sys.modules) - known))
 
     def note_import(self, name: str) -> None:
         """Let further imports of a module run in the simulation."""
         self._imported.add(name)
-
-
-def _rejoin(absence: contextlib.ExitStack, loop: object) -> None:
-    # An event loop that the module has started is a real one, which cannot wait in simulated time.
-    if _running_loop() is loop:
-        absence.close()
-
-
-def _running_loop() -> object:
-    with contextlib.suppress(RuntimeError):
-        return asyncio.get_running_loop()
-    return None
 
 
 class _Loader:
@@ -146,16 +127,13 @@ class _Loader:
         spec.loader = self._real
         if getattr(module, "__loader__", None) is self:
             module.__loader__ = self._real
-        has_rejoined = False
+        store = None
         try:
-            with self._imports.outside(spec):
-                try:
-                    self._real.exec_module(module)
-                finally:
-                    has_rejoined = current.thread is not None
+            with self._imports.outside(spec) as store:
+                self._real.exec_module(module)
                 _bind_to_package(spec.name)
         except CoterieError:
-            if current.thread is None or has_rejoined:
+            if store is None or store.is_used:
                 raise
             # The module needs a cluster, and there is only the simulated one.
             self._real.exec_module(module)

@@ -1,4 +1,4 @@
-"""Replaces the clocks, locks, threads and event loops of the standard library while a test runs.
+"""Replaces the locks, threads and event loops of the standard library while a test runs.
 
 Each replacement behaves like its original in a thread that is not simulated. So it does no harm if a module keeps one.
 The replacements rely on how `threading`, `queue` and `asyncio` wait.
@@ -10,10 +10,7 @@ import _thread
 import asyncio
 import concurrent.futures.thread  # noqa: F401 - its global lock must exist before locks are replaced
 import contextlib
-import ctypes
-import datetime as dt
 import functools
-import gc
 import inspect
 import os
 import queue
@@ -23,7 +20,6 @@ import signal
 import socket
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from multiprocessing.pool import Pool
@@ -31,9 +27,9 @@ from types import ModuleType
 from typing import Any, NamedTuple
 
 from coterie._base.borrowed import stdlib
-from coterie._base.system import files, loops, trees
+from coterie._base.system import loops, trees
 from coterie.exceptions import ConfigError
-from coterie.testing._actors.replacements import file_locks
+from coterie.testing._actors.replacements import clocks
 from coterie.testing._actors.simulator.events import origin_of, site_of
 from coterie.testing._actors.simulator.scheduler import SECOND, Thread, nanoseconds
 from coterie.testing._actors.simulator.simulation import before_lock, current
@@ -41,19 +37,13 @@ from coterie.testing._actors.simulator.simulation import before_lock, current
 #: An object, the name of one of its attributes, and the value for the time of a test.
 Replacement = tuple[object, str, object]
 
-# The monotonic clock when a simulation begins, in seconds.
-_UPTIME = 1000
 # These modules define the originals, and the import system uses them.
 _UNTOUCHED = frozenset({"_thread", "_queue", "_sqlite3", "posix", "nt"})
 # After a simulation, an event loop may wait this often before it is stopped again.
 _CLEAN_UP_WAITS = 10
 
-# Libraries that freeze time replace the names of these classes.
-_DATE = type(dt.date.min)
-_DATETIME = type(dt.datetime.min)  # noqa: DTZ901 - only its class is used
 _new_lock = _thread.allocate_lock
 _async_sleep = asyncio.sleep
-_real_strftime = time.strftime
 _start = threading.Thread.start
 _join = threading.Thread.join
 _is_alive = threading.Thread.is_alive
@@ -70,8 +60,6 @@ class _Binding(NamedTuple):
 
 # The names that are replaced now, by the ids of their entries.
 _bindings: dict[int, _Binding] = {}
-# Not empty while the originals are back in place.
-_lifts: list[None] = []
 
 
 class RealOrSimulated:
@@ -227,13 +215,6 @@ def _wake(future: asyncio.Future[None]) -> None:
         future.set_result(None)
 
 
-def _sleep(seconds: float) -> None:
-    __tracebackhide__ = True
-    if not seconds >= 0:
-        raise ValueError("sleep length must be non-negative")
-    current.simulation.sleep(_caller(), seconds)
-
-
 def _caller() -> Thread:
     thread: Any = current.thread
     return thread  # type: ignore[no-any-return]
@@ -309,86 +290,11 @@ def _in_test_only(real: Callable[..., object], result: object) -> RealOrSimulate
     )
 
 
-def _clocks(name: str, start: Callable[[], int]) -> list[RealOrSimulated]:
-    def read() -> int:
-        return start() * SECOND + current.simulation.scheduler.now
-
-    return [
-        RealOrSimulated(getattr(time, name), lambda: read() / SECOND),
-        RealOrSimulated(getattr(time, f"{name}_ns"), read),
-    ]
-
-
-def _time_for_date() -> float:
-    current.simulation.reads_date = True
-    return time.time()
-
-
-def _with_default_time(real: Callable[[float], object]) -> RealOrSimulated:
-    return RealOrSimulated(real, lambda seconds=None: real(_time_for_date() if seconds is None else seconds))
-
-
-def _strftime(pattern: str, moment: Any = None, /) -> str:
-    return _real_strftime(pattern, time.localtime() if moment is None else moment)
-
-
-def _now(cls: type[dt.datetime], tz: dt.tzinfo | None = None) -> dt.datetime:
-    return cls.fromtimestamp(_time_for_date(), tz)
-
-
-def _utcnow(cls: type[dt.datetime]) -> dt.datetime:
-    return cls.fromtimestamp(_time_for_date(), dt.UTC).replace(tzinfo=None)
-
-
-def _today(cls: type[dt.date]) -> dt.date:
-    return cls.fromtimestamp(_time_for_date())
-
-
-class _DateClock:
-    """A class method of `datetime` that reads the simulated clock in simulated threads."""
-
-    def __init__(self, real: Any, simulated: Callable[..., dt.date]) -> None:
-        self._real = real
-        self._simulated = simulated
-
-    def __get__(self, instance: object, owner: type) -> Any:
-        travels = sys.modules.get("time_machine")
-        if _lifts or (travels is not None and travels.escape_hatch.is_travelling()):
-            return self._real.__get__(instance, owner)
-        # A switch is right also if a module keeps it, as in `default_factory=datetime.now`.
-        return RealOrSimulated(self._real.__get__(instance, owner), functools.partial(self._simulated, owner))
-
-
-@contextlib.contextmanager
-def _replacing_in_compiled_class(kind: type, name: str, simulated: Callable[..., dt.date]) -> Iterator[None]:
-    """Replace a clock in the class itself. A subclass would fail the checks of drivers and validators for its type."""
-    [members] = gc.get_referents(vars(kind))
-    real = members[name]
-
-    def store(value: object) -> None:
-        members[name] = value
-        ctypes.pythonapi.PyType_Modified(ctypes.py_object(kind))
-
-    store(_DateClock(real, simulated))
-    try:
-        yield
-    finally:
-        store(real)
-
-
-_DATE_CLOCKS = (_DATETIME, "now", _now), (_DATETIME, "utcnow", _utcnow), (_DATE, "today", _today)
 _SWITCHES = [
-    *_clocks("time", lambda: current.simulation.scheduler.epoch),
-    *_clocks("monotonic", lambda: _UPTIME),
-    *_clocks("perf_counter", lambda: _UPTIME),
-    *(_with_default_time(convert) for convert in (time.gmtime, time.localtime, time.ctime)),
-    RealOrSimulated(time.strftime, _strftime),
-    RealOrSimulated(time.sleep, _sleep),
     RealOrSimulated(asyncio.new_event_loop, _Loop),
     RealOrSimulated(os.urandom, lambda size: current.simulation.random_bytes(size)),  # noqa: PLW0108 - it changes with each run
     RealOrSimulated(os._exit, _exit),
     *(RealOrSimulated(fork, _fork) for fork in trees.FORKS),
-    *(RealOrSimulated(flock, functools.partial(file_locks.lock, flock)) for flock in files.FLOCKS),
     _in_test_only(signal.signal, signal.SIG_DFL),
     _in_test_only(signal.set_wakeup_fd, -1),
     _class_switch(_new_lock, _Lock),
@@ -411,7 +317,7 @@ _REPLACEMENTS[id(_async_sleep)] = _sleep_async
 
 
 def uses_of(replacements: dict[int, object], names: Iterable[str] | None = None) -> Iterator[Replacement]:
-    """Yield each name in a module that refers to an original, as after ``from time import sleep``.
+    """Yield each name in a module that refers to an original, as after ``from os import urandom``.
 
     `replacements` maps the ids of the originals to their replacements. With `names`, only those modules are searched.
     """
@@ -451,13 +357,11 @@ def replacing(replacements: Iterable[Replacement]) -> Iterator[None]:
 def lifted() -> Iterator[None]:
     """Put the originals back into the modules during a ``with`` block. What the test has mocked stays."""
     bindings = [it for it in _bindings.values() if it.namespace.get(it.name) is it.replacement]
-    _lifts.append(None)
     for binding in bindings:
         binding.namespace[binding.name] = binding.original
     try:
         yield
     finally:
-        _lifts.pop()
         for binding in bindings:
             if binding.namespace.get(binding.name) is binding.original:
                 binding.namespace[binding.name] = binding.replacement
@@ -486,6 +390,5 @@ def patched() -> Iterator[None]:
     with contextlib.ExitStack() as patches:
         patches.callback(random.setstate, random.getstate())
         patches.enter_context(replacing([*uses_of(_REPLACEMENTS), *_ATTRIBUTES]))
-        for clock in _DATE_CLOCKS:
-            patches.enter_context(_replacing_in_compiled_class(*clock))
+        patches.enter_context(clocks.installed())
         yield

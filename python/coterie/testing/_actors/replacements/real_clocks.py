@@ -1,23 +1,15 @@
-"""Names the real clocks that actors read: those that were kept from before the test, and those of SQL."""
+"""Names the statements of SQL that read the database's clock, which is not simulated."""
 
 from __future__ import annotations
 
 import functools
 import inspect
 import re
-import sys
-import time
 from types import FrameType
 
-from coterie.testing._actors.simulator.events import Site, callers, origin_of, site_of
+from coterie.testing._actors.simulator.events import Site, callers, site_of
 from coterie.testing._actors.simulator.simulation import current
 
-_DATE_CLOCKS = frozenset({"datetime.now", "datetime.utcnow", "datetime.today", "date.today"})
-# A default argument or an object may hold one of these from before the test.
-_ORIGINALS = {
-    id(getattr(time, name)): f"time.{name}"
-    for name in ("time", "time_ns", "monotonic", "monotonic_ns", "perf_counter", "sleep")
-}
 _SQL_TOKEN = re.compile(
     r"""
     (?P<clock>
@@ -36,29 +28,6 @@ _AFTER_WHERE = frozenset(
     {";", "ORDER", "GROUP", "RETURNING", "UNION", "INTERSECT", "EXCEPT", "CONFLICT", "DO"}
 )
 _SQLITE_PLACEHOLDER = re.compile(r"\?\d*|(?<![:\w]):\w+")
-
-
-def note_compiled_call(function: object, frame: FrameType) -> None:
-    """Name a compiled function that a frame calls, if it is a real clock."""
-    clock = _ORIGINALS.get(id(function)) or getattr(function, "__qualname__", "")
-    if current.thread is None or not (id(function) in _ORIGINALS or clock in _DATE_CLOCKS):
-        return
-    module = _module_of(frame)
-    if origin_of(frame) == "user":
-        keeper = "it"
-        # A generated method has no source, so its caller is named.
-        if (frame.f_code.co_filename, frame.f_code.co_name) == ("<string>", "__init__") and frame.f_back:
-            keeper = "a dataclass"
-            frame = frame.f_back
-    elif module.startswith("coterie.") or _is_traveling() or "logging" in map(_module_of, callers(frame)):
-        return
-    else:
-        keeper = module
-    _note(
-        frame,
-        f"calls the real {clock}, which {keeper} has kept from before the test: "
-        f"pass a lambda that calls {clock} instead",
-    )
 
 
 def note_statement(sql: str, parameters: object) -> None:
@@ -90,12 +59,6 @@ def _has_clock_in_where(sql: str) -> bool:
         elif word == "WHERE" or word in _AFTER_WHERE:
             levels[-1] = word == "WHERE"
     return False
-
-
-def _is_traveling() -> bool:
-    """Return whether time-machine sets the real clocks."""
-    travels = sys.modules.get("time_machine")
-    return travels is not None and travels.escape_hatch.is_travelling()
 
 
 def _module_of(frame: FrameType) -> str:
