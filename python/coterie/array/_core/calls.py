@@ -202,11 +202,12 @@ def in_pieces(
     """
     dtype = np.dtype(dtype)
     operands = list(zip(arrays, letters, strict=True))
+    can_join = dtype.kind in ("biufc" if joining == "sum" else "biuf")
     lengths: dict[Hashable, int] = {
         letter: length
         for array, axes in operands
         for letter, length in zip(axes, array.shape, strict=True)
-        if letter is not None and length > 1 and (letter in output or dtype.kind in "biuf")
+        if letter is not None and length > 1 and (letter in output or can_join)
     }
     longest = _letter_to_cut(operands, output, math.prod(map(sum, chunks)), lengths)
     cut_inputs = [

@@ -33,6 +33,8 @@ from coterie.array._runtime.dispatch import ignores_dask_masks, like
 __all__ = ["dot", "einsum", "matmul", "outer", "tensordot", "vdot"]
 
 _T = TypeVar("_T")
+# BLAS divides `x.T @ x` among threads by the elements of the result, which fails if there are at most this many.
+_LARGEST_GRAM = 128 * 128
 
 
 @functools.cache
@@ -123,8 +125,13 @@ def _product(
     kind = np.dtype(dtype) if dtype is not None else np.result_type(*(array.dtype for array in arrays))
     if dtype is None and (sums := _over_windows(arrays, letters, output, kind)) is not None:
         return with_chunks(sums, tuple(chunks))
-    # NumPy uses all CPUs when it multiplies whole arrays. Multiply in pieces only if an array is not in memory.
-    if all(map(_is_stored, arrays)) or kind.kind == "b":
+    # NumPy uses all CPUs when it multiplies whole arrays, except for `x.T @ x` of a tall matrix.
+    is_gram = (
+        name == "matmul"
+        and math.prod(map(sum, chunks)) <= _LARGEST_GRAM
+        and node(arrays[0].T).is_same(node(arrays[1]))
+    )
+    if (all(map(_is_stored, arrays)) and not is_gram) or kind.kind == "b":
         return calls.whole(function, name, arrays, tuple(chunks), kind)
     single_threaded = functools.partial(alone, function)
     return calls.in_pieces(single_threaded, name, arrays, letters, output, tuple(chunks), kind)
@@ -281,6 +288,14 @@ def einsum(
         summed = tuple(axis for axis, letter in enumerate(letters) if letter not in output)
         kept = "".join(letter for letter in letters if letter in output)
         return with_chunks(_aligned((first * second).sum(summed), kept, output), tuple(chunks))
+    if len(arrays) == 2 and dtype is None and np.result_type(*(x.dtype for x in arrays)).char in "fdFD":
+        # NumPy calls BLAS only if it may optimize. That can copy the operands, which pays if each element is used often.
+        lengths = {
+            one: n
+            for x, term in zip(arrays, terms, strict=True)
+            for one, n in zip(term, x.shape, strict=True)
+        }
+        optimize = optimize or math.prod(lengths.values()) >= 4 * max(x.size for x in arrays)
     multiply = functools.partial(
         np.einsum, subscripts, dtype=dtype, optimize=optimize, order=order, casting=casting
     )
