@@ -18,6 +18,8 @@ COLUMNS = ("process", "operation", "value", "result", "start", "end", "outcome",
 ORDER = "recorded_order"
 FIELDS = (*COLUMNS, ORDER)
 REQUIRED = ("process", "operation", "start")
+#: The operations that take no value, and only return one.
+READS = frozenset({"read", "get", "dequeue"})
 DEFAULTS: dict[str, object] = {
     "value": None,
     "result": None,
@@ -107,7 +109,7 @@ def columns_of_table(table: Any) -> Columns:
     names = [str(name) for name in (table if isinstance(table, Mapping) else table.columns)]
     if problem := _wrong_names(names, "column", "a history"):
         raise ConfigError(problem)
-    columns = {name: _column(table[name]) for name in names}
+    columns = {name: _column(name, table[name]) for name in names}
     length = len(columns["process"])
     for name in FIELDS:
         column = columns.setdefault(name, [DEFAULTS.get(name)] * length)
@@ -117,11 +119,18 @@ def columns_of_table(table: Any) -> Columns:
     return _without_empty_order({name: columns[name] for name in FIELDS})
 
 
-def _column(column: Iterable[object]) -> list[object]:
+def _column(name: str, column: Iterable[object]) -> list[object]:
     if isinstance(column, list | tuple):
         return list(column)
     # A column of a data frame: convert its scalars to Python objects, and its missing values to None.
     values = column.tolist() if hasattr(column, "tolist") else list(column)
+    # Pandas converts integers to floats if some are missing, so that large ones may become equal.
+    if name in {"value", "result", "key"} and any(
+        type(it) is float and 2**53 <= abs(it) < 2**64 for it in values
+    ):
+        raise ConfigError(
+            f"the column {name!r} has integers that were rounded to floats; create it with dtype=object"
+        )
     return [None if _is_missing(value) else value for value in values]
 
 
@@ -188,12 +197,15 @@ def from_json(text: str) -> Iterator[tuple[str, Record]]:
 
 def _parsed(text: str, problem: str) -> object:
     try:
-        return json.loads(text, object_hook=_decoded)
+        return json.loads(text, object_pairs_hook=_decoded)
     except ValueError as error:
         raise ConfigError(f"{problem}: {error}") from error
 
 
-def _decoded(value: dict[str, object]) -> object:
+def _decoded(pairs: list[tuple[str, object]]) -> object:
+    value = dict(pairs)
+    if len(value) < len(pairs):
+        raise ValueError(f"an object has a name twice: {', '.join(name for name, _ in pairs)}")
     match value:
         case {"$set": list(members), **rest} if not rest:
             # Tuples were written as lists, which cannot be in a set.

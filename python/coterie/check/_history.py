@@ -12,7 +12,7 @@ from typing import Any, Literal, NamedTuple, Self, SupportsIndex, TypeAlias, ove
 
 from coterie import _coterie
 from coterie.check import _csv, _formats, _jepsen
-from coterie.check._order import in_order, warn_of_lost_order
+from coterie.check._order import has_lost_order, in_order
 from coterie.exceptions import ConfigError
 
 Outcome: TypeAlias = Literal["ok", "fail", "unknown"]
@@ -67,6 +67,8 @@ class Records(NamedTuple):
 
     columns: _formats.Columns
     table: _coterie.CheckHistory
+    #: Whether calls count as overlapping although a recorder saw their order.
+    has_lost_order: bool
     #: The location of each record in the text from which it was read, such as "line 7".
     locations: Sequence[str] = ()
 
@@ -146,7 +148,6 @@ class History(Sequence[Operation]):
             columns = _formats.columns_of_rows(operations, Operation)
         columns = _formats.without_empty_cells(columns)
         starts, ends = in_order(columns["start"], columns["end"], columns.get(_formats.ORDER, ()))
-        warn_of_lost_order(starts, ends, columns.get(_formats.ORDER, ()))
         if starts is not columns["start"]:
             # The Rust core checks this too, but its error message would show the ranks instead of the times.
             for number, (start, end) in enumerate(zip(starts, ends, strict=True)):
@@ -156,7 +157,7 @@ class History(Sequence[Operation]):
                     raise ConfigError(f"record {number}: it ends at {ended}, before it starts at {began}")
         numeric = columns | {"start": starts, "end": ends}
         table = _coterie.CheckHistory(*(numeric[name] for name in _formats.COLUMNS))
-        self._records = Records(columns, table)
+        self._records = Records(columns, table, has_lost_order(starts, ends, columns.get(_formats.ORDER, ())))
 
     @classmethod
     def from_json(cls, source: str | os.PathLike[str], *, encoding: str | None = None) -> Self:
@@ -184,8 +185,8 @@ class History(Sequence[Operation]):
     def from_csv(cls, source: str | os.PathLike[str], *, encoding: str | None = None) -> Self:
         """Read a table from a CSV file, such as the export of a spreadsheet.
 
-        The titles of the columns are the fields of :class:`Operation`. Other columns are ignored, and so are
-        lines above the titles. The separator may be a comma, a semicolon, a tab or a bar.
+        The titles of the columns are the fields of :class:`Operation`. Other columns are ignored, and so is
+        a caption above the titles. The separator may be a comma, a semicolon, a tab or a bar.
 
         Parameters
         ----------
@@ -204,8 +205,8 @@ class History(Sequence[Operation]):
         Raises
         ------
         ConfigError
-            A column is missing, or a cell is not understood; the message names the line and the column. Rounded
-            times such as ``1.7E+12`` are rejected, too.
+            A column is missing, a row has extra cells, or a number is rounded (``1.7E+12``) or ambiguous (``2,000``).
+            The message names the line.
 
         Examples
         --------
@@ -238,7 +239,7 @@ class History(Sequence[Operation]):
 
         Line numbers serve as times. An operation that ends with ``:fail`` did not take effect. However, a swap
         (``:cas``) that fails without an ``:error`` counts as answered, with the result False. After ``:info`` the
-        outcome is unknown.
+        outcome is unknown. The events of ``:nemesis`` are skipped.
 
         Parameters
         ----------

@@ -9,7 +9,7 @@ from contextlib import suppress
 from fractions import Fraction
 from typing import Any, NamedTuple
 
-from coterie.check._formats import Record, lines_of
+from coterie.check._formats import READS, Record, lines_of
 from coterie.exceptions import ConfigError
 
 
@@ -29,8 +29,8 @@ class Event(NamedTuple):
 
 def read(text: str, independent: bool | None) -> Sequence[Record]:
     """Return the operations of a log. Their times are line numbers, increased where events share a line."""
-    # Skip the events of Jepsen's fault injector, whose process is a name instead of a number.
-    events = [event for event in _events(text) if isinstance(event.process, int)]
+    # The nemesis is Jepsen's fault injector.
+    events = [event for event in _events(text) if str(event.process).lstrip(":") != "nemesis"]
     if independent or (independent is None and _is_independent(events)):
         events = [_of_key(event) for event in events]
     return _operations(events)
@@ -38,23 +38,29 @@ def read(text: str, independent: bool | None) -> Sequence[Record]:
 
 def _operations(events: Sequence[Event]) -> Sequence[Record]:
     records: list[dict[str, object]] = []
-    pending: dict[object, dict[str, object]] = {}
+    pending: dict[str, dict[str, object]] = {}
     time = 0
     for event in events:
         # Give events on the same line increasing times. With equal times, their operations would count as overlapping.
         time = max(event.line, time + 1)
-        process = event.process
+        process = repr(event.process)  # a name may be a map, which is not hashable
         if event.kind == "invoke":
             if process in pending:
                 raise ConfigError(f"line {event.line}: process {process} has not finished its last operation")
-            call = {"process": process, "operation": event.operation, "value": event.value, "key": event.key}
+            call = {
+                "process": event.process,
+                "operation": event.operation,
+                "value": event.value,
+                "key": event.key,
+            }
             # The outcome stays unknown if the log ends before the operation's completion.
             pending[process] = {**call, "start": time, "outcome": "unknown"}
             records.append(pending[process])
-        elif process not in pending:
-            raise ConfigError(f"line {event.line}: process {process} ends an operation that it has not begun")
-        else:
+        elif process in pending and pending[process]["operation"] == event.operation:
             _answer(pending.pop(process), time, event)
+        # Further fault injectors have other names. They report with "info", and call nothing.
+        elif event.kind != "info" or isinstance(event.process, int):
+            raise ConfigError(f"line {event.line}: process {process} ends an operation that it has not begun")
     return records
 
 
@@ -70,16 +76,14 @@ def _answer(record: dict[str, object], time: int, event: Event) -> None:
     record["outcome"] = "ok"
     if is_swap:
         # A compare-and-swap that fails without an error has completed, but did not find the expected value.
-        record["result"] = event.kind == "ok"
-    elif record["operation"] in _READS:
+        record["result"] = event.kind == "ok" and event.value is not False
+    elif record["operation"] in READS:
         # Jepsen reports the result of a read as the value of the completion.
         record["result"] = event.value
         record["value"] = None
-    elif record["operation"] == "txn":
+    elif record["operation"] == "txn" or event.value != record["value"]:
+        # A completion that has no result repeats the value of its call.
         record["result"] = event.value
-
-
-_READS = frozenset({"read", "get", "dequeue"})
 
 
 # ── Independent keys ────────────────────────────────────────────────────────────────────────────────────────────
@@ -90,7 +94,7 @@ def _is_independent(events: Sequence[Event]) -> bool:
     calls = [event for event in events if event.kind == "invoke"]
     if any(event.key is not None or not _is_pair(event.value) for event in calls):
         return False
-    reads = [event.value[1] for event in calls if event.operation in _READS]
+    reads = [event.value[1] for event in calls if event.operation in READS]
     swaps = [event.value[1] for event in calls if event.operation == "cas"]
     # A compare-and-swap has a pair as its value even without keys, so pairs alone prove nothing. Only a read
     # whose value is `[key nil]` shows that the values have keys.
@@ -113,10 +117,12 @@ def _of_key(event: Event) -> Event:
 
 # ── Lines and maps ──────────────────────────────────────────────────────────────────────────────────────────────
 
-# Matches `PROCESS :TYPE :OP VALUE ERROR`, with an optional logger prefix.
-_LINE = re.compile(
-    r"(?:[A-Z]{4,5}\s.*?-\s+(?:jepsen\.util\s+)?)?(\S+)\s+:(invoke|ok|fail|info)\s+:(\S+)(?:\s+(.*))?"
-)
+_KINDS = ("invoke", "ok", "fail", "info")
+_KIND = re.compile(rf"\s+:({'|'.join(_KINDS)})\s+")
+# Jepsen's logger has written two kinds of prefixes.
+_PREFIX = r"[A-Z]{4,5}\s.*?-\s+(?:jepsen\.util\s+)?|.*?\] jepsen\.[a-z]+:\s+"
+# Matches `PROCESS :TYPE :OP VALUE ERROR`.
+_LINE = re.compile(rf"(?:{_PREFIX})?(\S+){_KIND.pattern}:(\S+)(?:\s+(.*))?")
 _LOGGED = re.compile(r"(?:TRACE|DEBUG|INFO|WARN|ERROR|FATAL)\s", re.MULTILINE)
 # Matches the start of a text that holds EDN maps or a list of maps. Leading comments are allowed.
 _MAPS = re.compile(r"(?:\s|,|;[^\n]*(?:\n|$))*(?:[\[({]|#[a-z])")
@@ -128,14 +134,14 @@ def _events(text: str) -> Iterator[Event]:
             for event in value if isinstance(value, tuple) else (value,):
                 yield _of_map(first, event)
         return
-    # A logger's output also contains other messages and stack traces, which are skipped.
+    # A logger's output also contains other messages and stack traces, which are skipped. Its maps may quote events.
     is_log = _LOGGED.search(text) is not None
     has_events = False
     for number, line in lines_of(text):
         if match := _LINE.fullmatch(line.strip()):
             has_events = True
             yield _of_line(number, match)
-        elif not is_log:
+        elif not is_log or _KIND.search(line.partition("{:")[0]):
             raise ConfigError(f"line {number} is not a Jepsen event: {line.strip()[:60]!r}")
     if is_log and not has_events:
         raise ConfigError("no line of this log is an event of Jepsen, such as `PROCESS :invoke :read nil`")
@@ -146,6 +152,8 @@ def _of_map(line: int, event: Any) -> Event:
         line = event.line
     try:
         kind, operation = (str(event[name]).lstrip(":") for name in ("type", "f"))
+        if kind not in _KINDS:
+            raise ConfigError(f"line {line}: the type {kind!r} is not one of {', '.join(_KINDS)}")
         has_error = event.get("error") is not None or event.get("exception") is not None
         return Event(line, event["process"], kind, operation, event.get("value"), event.get("key"), has_error)
     except (KeyError, TypeError, AttributeError) as error:
@@ -155,6 +163,10 @@ def _of_map(line: int, event: Any) -> Event:
 def _of_line(number: int, match: re.Match[str]) -> Event:
     process, kind, operation, rest = match.groups(default="")
     _, value, end = next(_edn_values(rest, number), (number, None, len(rest)))
+    if kind in {"invoke", "ok"} and re.match(r"[\s,]+\d", rest[end:]):
+        raise ConfigError(
+            f"line {number}: {rest[:40]!r} is more than one value; write one number, or a [list]"
+        )
     # The error is free text and need not be EDN, so only its presence is checked.
     has_error = bool(rest[end:].strip())
     return Event(number, _atom(process), kind, operation, value, None, has_error)
@@ -238,6 +250,8 @@ def _close(opened: list[_Open], bracket: str, line: int) -> object:
         if len(items) % 2:
             raise ConfigError(f"line {collection.line}: a map must have a value for each key")
         value = _MapWithLine(zip((str(name).lstrip(":") for name in items[::2]), items[1::2], strict=True))
+        if 2 * len(value) < len(items):
+            raise ConfigError(f"line {collection.line}: a map has a key twice")
         value.line = collection.line
         return value
     if collection.token == "#{":  # noqa: S105 - a bracket

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+import re
+from collections.abc import Hashable, Iterable
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, Protocol, runtime_checkable
 
@@ -352,7 +353,11 @@ class MultiRegister:
         for (kind, register, written), (_, _, seen) in zip(value, answers, strict=True):
             match kind.removeprefix(":"):
                 case "read" | "r":
-                    if result not in (None, UNHEARD) and seen != registers.get(register, self._initial):
+                    if result is None:
+                        raise ConfigError(
+                            f"the txn {value!r} has no result; record its steps with the values read"
+                        )
+                    if result is not UNHEARD and seen != registers.get(register, self._initial):
                         return REFUSED
                 case "write" | "w":
                     registers[register] = written
@@ -372,6 +377,25 @@ _BY_NAME: Final[dict[str, type]] = {
     "list": SharedList,
     "multi-register": MultiRegister,
 }
+
+
+# The operations whose result a model ignores unless it is a bool or a number.
+_OPTIONAL_RESULTS: Final = {
+    "lock": {"release"},
+    "set": {"add", "insert", "remove", "discard"},
+    "list": {"append"},
+    "key-value": {"append"},
+}
+
+
+def check_results(kind: str, operations: Iterable[str], results: Iterable[object]) -> None:
+    """Raise an error if a model would ignore a result because it is text, as `csv.DictReader` returns it."""
+    if names := _OPTIONAL_RESULTS.get(kind):
+        for number, (name, result) in enumerate(zip(operations, results, strict=True)):
+            if name in names and isinstance(result, str) and re.fullmatch(r"(?i)true|false|\d+", result):
+                raise ConfigError(
+                    f"record {number}: the result {result!r} is text; convert it, or read the file with History.from_csv"
+                )
 
 
 def choose(model: object) -> Chosen:

@@ -9,7 +9,6 @@ from collections.abc import Sequence
 from math import inf
 from typing import Any
 
-from coterie._base.warning import warn_caller
 from coterie.check._formats import ORDER, Columns
 from coterie.check._times import ranked
 from coterie.exceptions import ConfigError
@@ -54,21 +53,17 @@ def in_order(
     return result[: len(starts)], result[len(starts) :]
 
 
-def warn_of_lost_order(ranked_starts: list[Any], ranked_ends: list[Any], orders: Sequence[object]) -> None:
-    """Warn if a recorder saw one call end before another began, but that does not count beside other records."""
-    if len({str(order).partition("/")[0] for order in orders}) < 2:
-        return
+def has_lost_order(ranked_starts: list[Any], ranked_ends: list[Any], orders: Sequence[object]) -> bool:
+    """Return whether a recorder saw one call end before another began, but that does not count beside other records."""
+    if not any(orders):
+        return False
     parsed = [_parse(record, order) for record, order in enumerate(orders)]
     first_ends: dict[tuple[str, object], int] = {}
     for (name, _, number), rank in zip(parsed, ranked_ends, strict=True):
         if name and rank is not None:
             first_ends[name, rank] = min(number, first_ends.get((name, rank), number))
     pairs = zip(parsed, ranked_starts, strict=True)
-    if any(first_ends.get((name, rank), inf) < number for (name, number, _), rank in pairs):
-        warn_caller(
-            "some calls with the same time count as overlapping, because they come from several recordings: "
-            "a violation may go unnoticed, so record all clients with one Recorder"
-        )
+    return any(first_ends.get((name, rank), inf) < number for (name, number, _), rank in pairs)
 
 
 def _are_of_one_recording(events: list[tuple[str, int]]) -> bool:

@@ -10,6 +10,8 @@ from typing import Any
 from coterie.exceptions import ConfigError
 
 NUMBER = re.compile(r"[+-]?(?=[.,]?\d)\d*(?:([.,])\d*)?(?:[eE][+-]?\d+)?")
+# A number whose marks may separate thousands.
+THOUSANDS = re.compile(r"[+-]?[1-9]\d{0,2}(?:[.,]\d{3})+")
 DATE = re.compile(r"(\d{1,2})\.(\d{1,2})\.(\d{4})(?:\s+(\d{1,2}:\d{2}(?::\d{2}(?:[.,]\d+)?)?))?")
 
 
@@ -22,8 +24,8 @@ def ranked(starts: list[Any], ends: list[Any]) -> tuple[list[Any], list[Any]]:
 
     def parsed(time: Any) -> Any:
         if not isinstance(time, str):
-            return time
-        return parser.read(time.strip()) if time.strip() else None
+            return None if time is None else (time, "")
+        return (parser.read(time.strip()), below_microseconds(time)) if time.strip() else None
 
     try:
         starts, ends = [*map(parsed, starts)], [*map(parsed, ends)]
@@ -37,6 +39,12 @@ def ranked(starts: list[Any], ends: list[Any]) -> tuple[list[Any], list[Any]]:
     except TypeError as error:
         raise ConfigError(f"the times cannot be compared with each other: {error}") from error
     return [*map(ranks.get, starts)], [*map(ranks.get, ends)]
+
+
+def below_microseconds(time: str) -> str:
+    """Return the digits of a date that a `datetime` cannot hold. They sort as text."""
+    digits = re.search(r":\d\d[.,]\d{6}(\d+)", time)
+    return digits[1].rstrip("0") if digits else ""
 
 
 class TimeParser:
@@ -55,8 +63,9 @@ class TimeParser:
         # Spreadsheets save a long number as 1.7E+18, without its last digits.
         if value and int(value.as_tuple().exponent) > 0:
             raise ValueError(f"{cell!r} was rounded; save the times as numbers with all their digits")
-        may_be_thousands = re.fullmatch(r"[1-9]\d{0,2}[.,]\d{3}", cell)
-        forms = ["thousands" if may_be_thousands else "decimal", number[1]] if number[1] else ["whole"]
+        forms = (
+            ["thousands" if THOUSANDS.fullmatch(cell) else "decimal", number[1]] if number[1] else ["whole"]
+        )
         for form in forms:
             self.seen.setdefault(form, cell)
         if {",", "."} <= set(self.seen):

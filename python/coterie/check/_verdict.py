@@ -10,11 +10,10 @@ from typing import Any, Literal, NamedTuple, Self, TypeAlias, cast, final
 
 from coterie import _coterie
 from coterie._base.simulated import EMPTY_HISTORY, history_checks
-from coterie._base.warning import warn_caller
 from coterie.check import _timeline
 from coterie.check._formats import ORDER
 from coterie.check._history import History, Operation, located, records_of, times_in_order
-from coterie.check._models import BuiltInModel, Chosen, Model, choose
+from coterie.check._models import BuiltInModel, Chosen, Model, check_results, choose
 from coterie.check._order import in_order
 from coterie.exceptions import ConfigError, InvariantViolated
 
@@ -142,21 +141,23 @@ class Verdict:
         return self._cached_conflict
 
     def raise_for_violation(self) -> Self:
-        """Raise :class:`coterie.InvariantViolated` if this is a violation; its `trace` is the conflict.
-
-        Returns
-        -------
-        Verdict
-            This verdict, if it is not a violation. It may still be unknown.
+        """Return this verdict if the history is linearizable, and raise an exception otherwise.
 
         Raises
         ------
         InvariantViolated
-            No order explains the history.
+            No order explains the history. The exception's `trace` is the conflict.
+        ConfigError
+            The verdict is unknown.
         """
         __tracebackhide__ = True  # hide this frame, so that pytest shows the test's line
         if self.is_violation:
             raise InvariantViolated(str(self), invariant="linearizability", trace=self.conflict)
+        if self.is_unknown:
+            raise ConfigError(
+                f"{self} Raise `timeout` or `memory_limit`, write distinct values, or check a shorter run. "
+                "To accept an unknown verdict, assert `not verdict.is_violation` instead."
+            )
         return self
 
     def __str__(self) -> str:
@@ -326,12 +327,8 @@ def linearizable(
     Raises
     ------
     ConfigError
-        A record is malformed, or the model does not have an operation; nothing was checked.
-
-    Warns
-    -----
-    RuntimeWarning
-        No operation has completed: the history is empty, or each operation has failed or has an unknown outcome.
+        A record is malformed, or the model does not have an operation. Or finding no violation would prove nothing:
+        no operation has completed, or the history joins recordings whose calls have the same times.
 
     Notes
     -----
@@ -373,14 +370,21 @@ def linearizable(
         raise ConfigError(f"memory_limit: bytes must be more than 0 and below 2**63, not {memory_limit!r}")
     is_empty = all(operation.outcome in {"fail", "unknown"} for operation in history)
     if history_checks:
-        # Faults may keep a seed from completing anything, so a simulated test warns after its last seed.
+        # Faults may keep a seed from completing anything, so a simulated test decides after its last seed.
         history_checks[-1].add(is_empty)
     elif is_empty:
-        warn_caller(EMPTY_HISTORY)
+        raise ConfigError(EMPTY_HISTORY)
     keys = None
     if chosen.kind == "python" and (partition := getattr(chosen.settings[0], "partition", None)) is not None:
         keys = [partition(operation) for operation in history]
     records = records_of(history)
     with located(records.locations):
+        check_results(chosen.kind, records.columns["operation"], records.columns["result"])
         result = records.table._judge(chosen.kind, chosen.settings, keys, timeout, memory_limit)  # noqa: SLF001 - a compiled method
+    # A violation stands even so, because a lost order only allows more.
+    if records.has_lost_order and result[0] == "linearizable":
+        raise ConfigError(
+            "the history joins recordings whose calls have the same times, so the order of these calls is lost, "
+            "and a violation could go unnoticed; record all clients with one Recorder"
+        )
     return Verdict(history, chosen, (timeout, memory_limit), result)

@@ -27,9 +27,6 @@ import coterie
 from coterie import check
 from coterie.check import History, Operation, _timeline, linearizable
 
-# Generated histories may be empty.
-pytestmark = pytest.mark.filterwarnings("ignore:the history has no operations")
-
 HISTORIES = Path(__file__).parents[2] / "data" / "histories"
 BESIDE = Path(__file__).parents[4] / "shared" / "acceptance" / "histories"
 PUBLIC = Path(os.environ.get("COTERIE_HISTORIES", BESIDE))
@@ -228,7 +225,7 @@ drawn = st.lists(
         st.sampled_from(["x", "y"]),
     ),
     max_size=10,
-)
+).filter(lambda rows: any(outcome == "ok" for *_, outcome, _ in rows))
 
 
 def operations(rows: list[Any]) -> list[Operation]:
@@ -415,12 +412,6 @@ def test_times_may_be_any_comparable_values() -> None:
     assert linearizable(at(STALE, lambda time: (time + 1) // 2)).is_linearizable
 
 
-@pytest.mark.parametrize("history", [[], [check.Operation("c", "write", 1, start=0, end=1, outcome="fail")]])
-def test_a_history_that_proves_nothing_passes_with_a_warning(history: list[check.Operation]) -> None:
-    with pytest.warns(RuntimeWarning, match="proves nothing"):
-        assert linearizable(history).is_linearizable
-
-
 def test_an_empty_cell_of_a_table_of_texts_is_no_value() -> None:
     table = "process,operation,value,result,start,end\nc1,read,,,0.0,0.1\nc1,write,1,,0.2,0.3\nc2,read,,1,0.4,0.5\n"
     rows = list(csv.DictReader(table.splitlines()))
@@ -539,10 +530,6 @@ def test_a_verdict_says_when_the_times_allowed_every_order() -> None:
     rows = [Operation("a", "write", 1, start=5, end=5), Operation("b", "read", None, 1, start=5, end=5)]
     assert "they all overlap" in str(linearizable(rows))
     assert "overlap" not in str(linearizable([rows[0], Operation("b", "read", None, 1, start=6, end=7)]))
-
-
-def test_a_history_without_operations_says_so() -> None:
-    assert str(linearizable([], "queue")) == "Linearizable: the history has no operations (queue)."
 
 
 def test_every_model_can_be_chosen_by_its_name() -> None:
@@ -795,6 +782,8 @@ def test_a_check_ends_at_its_timeout() -> None:
     assert (
         str(verdict) == "Unknown whether 42 operations are linearizable (key-value): the timeout has passed."
     )
+    with pytest.raises(coterie.ConfigError, match=r"the timeout has passed\. Raise `timeout`"):
+        verdict.raise_for_violation()
 
 
 @pytest.mark.slow

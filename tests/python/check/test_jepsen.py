@@ -33,6 +33,10 @@ READ = [("read", None, 4, "ok", None)]
             "java.net.SocketTimeoutException: Read timed out\n\tat java.base/java.net.Socket\n"
             "INFO [2021-02-24 16:56:58,998] jepsen worker 2 - jepsen.util 2\t:ok\t:read\t4\n"
         ),
+        (
+            "2026-01-31 12:00:00,100{GMT}\tINFO\t[jepsen worker 3] jepsen.util: 3\t:invoke\t:read\tnil\n"
+            "INFO\t[jepsen worker 3] jepsen.util: 3\t:ok\t:read\t4\n"
+        ),
         "; as it was\n{:type :invoke, :process 0, :f :read, :value nil}\n{:type :ok, :process 0, :f :read, :value 4}\n",
         "[{:type :invoke, :process 0, :f :read, :value nil} {:type :ok, :process 0, :f :read, :value 4}]",
         "({:type :invoke,\n  :process 0, :f :read}\n #_{:type :ok} {:type :ok, :process 0, :f :read, :value 4N})",

@@ -8,6 +8,7 @@ import pickle
 
 import pytest
 
+import coterie
 from coterie import check
 
 
@@ -60,21 +61,18 @@ def test_operations_that_overlap_at_one_time_may_take_effect_in_any_order():
     assert check.linearizable(recorder.history()).is_linearizable
 
 
-def test_the_operations_of_two_recorders_overlap_at_the_same_time():
-    writer = check.Recorder(clock=lambda: 0)
-    reader = check.Recorder(clock=lambda: 0)
-    for _ in range(4):
-        writer.operation("a", "write", value=1).begin().ok()
-        reader.operation("b", "read").begin().ok(None)
-    with pytest.warns(RuntimeWarning, match="with one Recorder"):
-        assert check.linearizable([*writer.history(), *reader.history()]).is_linearizable
-    assert check.linearizable([writer.history()[0], reader.history()[3]]).is_linearizable
+def test_recordings_whose_order_is_lost_by_joining_them_are_not_called_linearizable():
+    other = check.Recorder(clock=lambda: 0.5)
+    other.operation("c", "read").begin().ok(None)
+    # Equal runs give recordings with equal names.
+    for second in (other.history(), stale_read()):
+        joined = pickle.loads(pickle.dumps(check.History([*stale_read(), *second])))
+        with pytest.raises(coterie.ConfigError, match="with one Recorder"):
+            check.linearizable(joined)
 
 
-def test_a_history_without_a_completed_operation_warns():
-    recorder = check.Recorder()
-    recorder.operation("a", "write", value=1).begin().unknown()
-    recorder.operation("b", "write", value=2).begin().fail()
-    recorder.operation("c", "read").begin()
-    with pytest.warns(RuntimeWarning, match="proves nothing"):
-        check.linearizable(recorder.history())
+def test_joined_recordings_get_a_verdict_that_no_lost_order_can_change():
+    assert check.linearizable([*stale_read(0), *stale_read(1)]).is_violation
+    assert check.linearizable([stale_read(0)[1], stale_read(1)[0]]).is_linearizable
+    impossible = check.Operation("c", "read", result=7, start=0.5, end=0.5)
+    assert check.linearizable([*stale_read(), impossible]).is_violation
