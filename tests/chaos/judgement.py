@@ -104,6 +104,8 @@ def _judge_locks(rows: list[Row], judgement: Judgement) -> None:
     for door, asked in _by_key(rows, {"acquire", "release", "holds"}).items():
         acquires = [row for row in asked if row.operation == "acquire"]
         granted = [row for row in acquires if row.outcome == "ok" and row.result]
+        if not granted:
+            continue  # a short run may never get this lock
         judgement.sections += len(granted)
         twice = [token for token, count in Counter(row.result for row in granted).items() if count > 1]
         judgement.problems += [f"token {token} of {door} was given twice" for token in twice]
