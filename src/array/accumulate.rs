@@ -3,8 +3,6 @@
 use std::hint::select_unpredictable;
 use std::slice;
 
-#[cfg(target_arch = "x86_64")]
-use super::kernel::is_modern;
 use super::kernel::{Kernel, LoopCall, Operand, prefetch, zero_sized};
 use super::lanes::{self, LANES};
 

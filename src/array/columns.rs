@@ -5,8 +5,6 @@
 
 use std::hint::select_unpredictable;
 
-#[cfg(target_arch = "x86_64")]
-use super::kernel::is_modern;
 use super::kernel::{Kernel, LoopCall, Operand, zero_sized};
 use super::lanes::group_starts;
 

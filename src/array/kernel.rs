@@ -1,13 +1,15 @@
-//! Inner loops: each applies one operation to the elements of a tile. On x86-64 each loop is compiled twice,
-//! for all CPUs and for those with AVX2 and FMA; the version is chosen at run time.
+//! Inner loops: each applies one operation to the elements of a tile. On x86-64 each loop is compiled for several
+//! instruction sets; the version is chosen at run time.
 
-use std::f64::consts::PI;
+use std::f64::consts::{LN_2, PI};
 use std::{mem, slice};
 
 use libm::Libm;
 
+#[cfg(target_arch = "x86_64")]
+use super::cpu::{InstructionSet, instruction_set};
 use super::dtype::DType::{self, Bool, F32, F64};
-use super::math::{self, single};
+use super::math::{self, Division, single};
 use super::system::HAS_ACCURATE_SINE;
 
 /// An operand of a loop: an array of elements, or a scalar that is used for all results.
@@ -62,7 +64,7 @@ impl<'a> LoopCall<'a> {
         unsafe { *self.inputs[input].start.cast::<T>() }
     }
 
-    /// Returns an output with one slot per element. A loop may call this method only once for each output.
+    /// Returns an output with one slot per element. A loop may hold only one such slice of each output.
     #[inline(always)]
     pub(super) unsafe fn output<T>(self, output: usize) -> &'a mut [T] {
         // SAFETY: as the caller promises.
@@ -73,7 +75,7 @@ impl<'a> LoopCall<'a> {
 /// Whether the CPU has 256-bit vectors (AVX2), fused multiply-add (FMA) and BMI2.
 #[cfg(target_arch = "x86_64")]
 pub(super) fn is_modern() -> bool {
-    is_x86_feature_detected!("avx2") && is_x86_feature_detected!("fma") && is_x86_feature_detected!("bmi2")
+    instruction_set() >= InstructionSet::Avx2
 }
 
 pub(super) const CACHE_LINE: usize = 64;
@@ -111,27 +113,32 @@ pub(super) unsafe fn zero_sized<F: Copy>() -> F {
     unsafe { mem::transmute_copy::<(), F>(&()) }
 }
 
-compiled_twice!(unary, unary_loop, <A, B>, (F: Fn(A) -> B));
-compiled_twice!(binary, binary_loop, <A, B, C>, (F: Fn(A, B) -> C));
-compiled_twice!(ternary, ternary_loop, <T>, (F: Fn(T, T, T) -> T));
-compiled_twice!(
+compiled_thrice!(unary, unary_loop, <A, B>, (F: Fn(A) -> B));
+compiled_thrice!(binary, binary_loop, <A, B, C>, (F: Fn(A, B) -> C));
+compiled_thrice!(ternary, ternary_loop, <T>, (F: Fn(T, T, T) -> T));
+compiled_thrice!(
     /// Returns a loop for a function with three implementations. It uses `Fast` for a tile if `Fits` accepts all of its
     /// arguments, and otherwise `General`, which must agree with it. A CPU without FMA gets `System`, from the system's
     /// math library.
     checking, checking_loop, <A, B>, (Fits: Fn(A) -> bool, Fast: Fn(A) -> B, General: Fn(A) -> B, System: Fn(A) -> B)
 );
 
-compiled_twice!(
+compiled_thrice!(
     /// Like `checking`, for a function that leaves its rare other arguments to `System`.
     fitting, fitting_loop, <A, B>, (Fits: Fn(A) -> bool, Fast: Fn(A) -> B, System: Fn(A) -> B)
 );
 
-compiled_twice!(
+compiled_thrice!(
+    /// Returns a loop for a function of two arguments. Wherever `Fast` gives nan, `System` computes the result.
+    retrying, retrying_loop, <T>, (Fast: Fn(T, T) -> T, System: Fn(T, T) -> T, IsNan: Fn(T) -> bool)
+);
+
+compiled_thrice!(
     /// Returns the loop for the sine or the cosine in single precision. `Pick` chooses one of the two.
     single_sine, single_sine_loop, <>, (Pick: Fn((f32, f32)) -> f32, System: Fn(f32) -> f32)
 );
 
-compiled_twice!(
+compiled_thrice!(
     /// Returns the loop that computes both sine and cosine, which costs little more than computing one.
     sin_cos, sin_cos_loop, <>, ()
 );
@@ -262,6 +269,37 @@ unsafe fn fitting_loop<A: Copy, B: Copy>(
 }
 
 #[inline(always)]
+unsafe fn retrying_loop<T: Copy>(
+    call: LoopCall<'_>,
+    fast: impl Fn(T, T) -> T,
+    system: impl Fn(T, T) -> T,
+    is_nan: impl Fn(T) -> bool,
+) {
+    // SAFETY: as the caller promises; only the first element of a scalar is read.
+    unsafe {
+        if call.is_modern {
+            binary_loop(call, fast);
+        }
+        let is_missing = |result: T| !call.is_modern || is_nan(result);
+        let output = call.output::<T>(0);
+        if !output.iter().fold(false, |any, result| any | is_missing(*result)) {
+            return;
+        }
+        let element = |input: Operand, at| *input.start.cast::<T>().add(if input.is_scalar { 0 } else { at });
+        // A bit for each element avoids a branch for each, which the CPU could not predict.
+        for (number, group) in output.chunks_mut(64).enumerate() {
+            let flags = group.iter().enumerate().map(|(at, result)| u64::from(is_missing(*result)) << at);
+            let mut missing = flags.fold(0, |all, flag| all | flag);
+            while missing != 0 {
+                let at = number * 64 + missing.trailing_zeros() as usize;
+                group[at % 64] = system(element(call.inputs[0], at), element(call.inputs[1], at));
+                missing &= missing - 1;
+            }
+        }
+    }
+}
+
+#[inline(always)]
 unsafe fn single_sine_loop(
     call: LoopCall<'_>,
     pick: impl Fn((f32, f32)) -> f32,
@@ -344,9 +382,10 @@ pub(super) fn with_sum(first: Fusible, is_sum: bool) -> Option<Kernel> {
 pub fn prefers_numpy(name: &str, operand: DType) -> bool {
     #[cfg(target_arch = "x86_64")]
     if is_modern() {
-        // NumPy's `exp` and `log` in single precision are off by more than 2 ULP.
-        return is_x86_feature_detected!("avx512f")
-            && matches!((name, operand), ("tanh" | "log1p" | "log10", _) | ("exp" | "log", F64));
+        // NumPy has most of these loops only for AVX-512 on Linux.
+        return cfg!(target_os = "linux")
+            && instruction_set() == InstructionSet::Avx512
+            && matches!((name, operand), ("log1p" | "log10", _) | ("log", F64) | ("tanh", F32));
     }
     matches!((name, operand), ("tanh" | "log1p" | "log10", _))
 }
@@ -390,6 +429,11 @@ fn function(name: &str, operand: DType) -> Option<Kernel> {
     macro_rules! of_all {
         (|$x:ident: $T:ty| $($body:expr),+) => { fitting(|_| true, $(#[inline(always)] |$x: $T| $body),+) };
     }
+    macro_rules! of_two {
+        (|$x:ident, $y:ident: $T:ty| $($body:expr),+) => {
+            retrying($(#[inline(always)] |$x: $T, $y: $T| $body,)+ <$T>::is_nan)
+        };
+    }
     macro_rules! system_sine {
         ($T:ty, $name:ident) => {
             |x: $T| if HAS_ACCURATE_SINE { x.$name() } else { Libm::<$T>::$name(x) }
@@ -410,6 +454,14 @@ fn function(name: &str, operand: DType) -> Option<Kernel> {
                 }
                 "log1p" => of_all!(|x: $T| $math::ln_1p(x), x.ln_1p()),
                 "tanh" => of_all!(|x: $T| $math::tanh(x), x.tanh()),
+                "logaddexp" => of_two!(|x, y: $T| $math::ln_add_exp(x, y), {
+                    // NumPy's formula, which gives NumPy's rounding errors.
+                    let larger = if x > y { x } else { y };
+                    larger + if x == y { LN_2 as $T } else { (-(x - y).abs()).exp().ln_1p() }
+                }),
+                "fmod" => of_two!(|x, y: $T| x.fmod(y), x % y),
+                "remainder" => of_two!(|x, y: $T| x.divmod(y, x.fmod(y)).1, x.divmod(y, x % y).1),
+                "floor_divide" => of_two!(|x, y: $T| x.divmod(y, x.fmod(y)).0, x.divmod(y, x % y).0),
                 _ => return None,
             }
         };
@@ -433,6 +485,9 @@ fn function(name: &str, operand: DType) -> Option<Kernel> {
         }
         ("log10", F32) => of_all!(|x: f32| single::log10(x), x.log10()),
         ("hypot", F32) => binary(single::hypot),
+        ("hypot", F64) => {
+            of_two!(|x, y: f64| if math::fits_hypot(x, y) { math::hypot(x, y) } else { f64::NAN }, x.hypot(y))
+        }
         (_, F32) => of_both_types!(f32, single),
         (_, F64) => of_both_types!(f64, math),
         _ => return None,
@@ -529,7 +584,7 @@ pub fn select(dtype: DType) -> Option<Kernel> {
     }
 }
 
-compiled_twice!(choose, choose_loop, <T>, ());
+compiled_thrice!(choose, choose_loop, <T>, ());
 
 #[inline(always)]
 unsafe fn choose_loop<T: Copy>(call: LoopCall<'_>) {

@@ -56,6 +56,7 @@
 //!   sink  budget where the results of tiles go, and how much memory they may take
 //!   merge        combines the cells of a reduction's tasks, in task order
 //!   kernel fold  the loops: one operation over a tile, compiled for old and for modern CPUs
+//!   cpu          chooses among the versions of a loop
 //!   table        reduces the rows or columns of a tile; short rows are transposed for `columns`
 //!   accumulate   the loops that update cells, with `lanes` for sums and `extremes` for minima and maxima
 //!   lookahead    prefetches the next tile
@@ -98,6 +99,8 @@ mod chunks;
 mod columns;
 mod compile;
 mod correlate;
+#[cfg(target_arch = "x86_64")]
+mod cpu;
 mod dtype;
 mod error;
 mod expression;

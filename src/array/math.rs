@@ -70,6 +70,13 @@ fn power_of_two(n: f64) -> f64 {
 /// Returns `(m, n)`, such that e to the power of x is m · 2ⁿ.
 #[inline(always)]
 fn split_exp(x: f64) -> (f64, f64) {
+    let (r, rest, n) = exp_terms(x);
+    ((r * r).mul_add(rest, r) + 1.0, n)
+}
+
+/// Returns `(r, s, n)`, such that e to the power of x is (1 + r + r² · s) · 2ⁿ.
+#[inline(always)]
+fn exp_terms(x: f64) -> (f64, f64, f64) {
     let n = x.mul_add(LOG2_E, ROUND) - ROUND;
     // ln 2 is split into two parts, so that the remainder keeps its precision for a large n.
     let r = n.mul_add(-1.908_214_929_270_587_7e-10, n.mul_add(-0.693_147_180_369_123_8, x));
@@ -80,7 +87,7 @@ fn split_exp(x: f64) -> (f64, f64) {
     let first = s.mul_add(factorials(120.0, 24.0), factorials(6.0, 2.0));
     let second = s.mul_add(factorials(362_880.0, 40_320.0), factorials(5_040.0, 720.0));
     let third = s.mul_add(factorials(6_227_020_800.0, 479_001_600.0), factorials(39_916_800.0, 3_628_800.0));
-    (s.mul_add(q.mul_add(q.mul_add(third, second), first), r) + 1.0, n)
+    (r, q.mul_add(q.mul_add(third, second), first), n)
 }
 
 /// Whether [`exp`] supports an argument: the result is not subnormal, and not close to overflowing.
@@ -156,6 +163,30 @@ pub(super) fn ln_1p(x: f64) -> f64 {
     with_special_logarithms(sum, scaled_ln(sum, -0.0, lost / sum).copysign(x))
 }
 
+/// Returns ln(eˣ + eʸ), or nan if the result could be inaccurate.
+#[inline(always)]
+pub(super) fn ln_add_exp(x: f64, y: f64) -> f64 {
+    let (larger, smaller) = if x > y { (x, y) } else { (y, x) };
+    // The result is larger + ln(1 + eᵈ). Each rounding error on the way is kept, starting with that of d (Knuth's
+    // TwoSum), which the exponential magnifies.
+    let d = smaller - larger;
+    let d_lost = (smaller - (d - (d - smaller))) - (larger + (d - smaller));
+    let (r, rest, n) = exp_terms(d);
+    let head = 1.0 + r;
+    let tail = (r * r).mul_add(rest, r - (head - 1.0));
+    let mantissa = head + tail;
+    let power = mantissa * power_of_two(n);
+    let sum = 1.0 + power;
+    let lost =
+        mantissa.mul_add(d_lost, tail - (mantissa - head)).mul_add(power_of_two(n), power - (sum - 1.0));
+    // The parabola is close enough to 1 / sum.
+    let term = scaled_ln(sum, -0.0, lost * power.mul_add(power.mul_add(0.5, -1.0), 1.0));
+    let result = larger + term;
+    // If the two cancel in part, the error of the term counts for more.
+    let result = if (result.abs() >= term) & fits_exp(d) { result } else { f64::NAN };
+    if d < -746.0 { larger + 0.0 } else { result }
+}
+
 /// Returns `logarithm` if `x` is positive and finite, and otherwise the logarithm of `x`.
 #[inline(always)]
 fn with_special_logarithms(x: f64, logarithm: f64) -> f64 {
@@ -206,3 +237,37 @@ pub(super) fn fits_hypot(x: f64, y: f64) -> bool {
 pub(super) fn hypot(x: f64, y: f64) -> f64 {
     (x * x + y * y).sqrt()
 }
+
+/// Division with a remainder. The results equal NumPy's.
+pub(super) trait Division: Sized {
+    /// Returns `self % divisor`, or nan if the divisor is infinite or the quotient is too large to be exact.
+    fn fmod(self, divisor: Self) -> Self;
+    /// Returns the quotient, rounded down, and its remainder. `fmod` is `self % divisor`.
+    fn divmod(self, divisor: Self, fmod: Self) -> (Self, Self);
+}
+
+macro_rules! division {
+    ($($T:ty),*) => {$(
+        impl Division for $T {
+            #[inline(always)]
+            fn fmod(self, divisor: Self) -> Self {
+                let quotient = (self / divisor).abs().trunc();
+                // The FMA is exact. It is negative if the division has rounded up to an integer.
+                let rest = quotient.mul_add(-divisor.abs(), self.abs());
+                let rest = if rest < 0.0 { rest + divisor.abs() } else { rest };
+                if quotient < 2.0 / Self::EPSILON { rest.copysign(self) } else { Self::NAN }
+            }
+
+            #[inline(always)]
+            fn divmod(self, divisor: Self, fmod: Self) -> (Self, Self) {
+                let wraps = (fmod != 0.0) & ((fmod < 0.0) != (divisor < 0.0));
+                let near = (self - fmod) / divisor - if wraps { 1.0 } else { 0.0 };
+                let quotient = near.floor() + if near - near.floor() > 0.5 { 1.0 } else { 0.0 };
+                let ratio = self / divisor;
+                let remainder = if wraps { fmod + divisor } else { fmod };
+                (if divisor == 0.0 { ratio } else { quotient.copysign(ratio) }, remainder.copysign(divisor))
+            }
+        }
+    )*};
+}
+division!(f32, f64);

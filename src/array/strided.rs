@@ -2,8 +2,6 @@
 
 use smallvec::{SmallVec, smallvec};
 
-#[cfg(target_arch = "x86_64")]
-use super::kernel::is_modern;
 use super::kernel::{Kernel, LoopCall, Operand, prefetch};
 use super::transpose::Transposition;
 

@@ -1,38 +1,54 @@
 //! Macros that compile a loop for several CPUs and element types, and select the right version.
 
-/// Defines a function that returns a loop. On x86-64 the loop is compiled with and without AVX2, FMA and
-/// BMI2, and the function returns the version that fits the CPU.
+/// Defines a function that returns a loop. On x86-64 the loop is compiled for all CPUs and for each of the listed
+/// instruction sets, and the function returns the first version that the CPU can run.
 ///
 /// The function's arguments must be non-capturing closures. `$loop` is called with a
 /// [`LoopCall`](super::kernel::LoopCall) and these closures.
-macro_rules! compiled_twice {
-    ($(#[$doc:meta])* $pick:ident, $loop:ident, <$($type:ident),*>, ($($closure:ident: $bound:path),*)) => {
+macro_rules! compiled_for {
+    (
+        $sets:tt, $(#[$doc:meta])* $pick:ident, $loop:ident, <$($type:ident),*>, ($($closure:ident: $bound:path),*)
+    ) => {
         $(#[$doc])*
         pub(super) fn $pick<$($type: Copy,)* $($closure: $bound + Copy),*>($(_: $closure),*) -> Kernel {
-            #[cfg(target_arch = "x86_64")]
-            {
-                #[target_feature(enable = "avx2,fma,bmi2")]
-                unsafe fn modern<$($type: Copy,)* $($closure: $bound + Copy),*>(
-                    inputs: &[Operand], outputs: &[*mut u8], count: usize,
-                ) {
-                    let call = LoopCall { inputs, outputs, count, is_modern: true };
-                    // SAFETY: the caller upholds the loop's contract, and non-capturing closures are zero-sized.
-                    unsafe { $loop::<$($type),*>(call, $(zero_sized::<$closure>()),*) }
-                }
-                if is_modern() {
-                    return modern::<$($type,)* $($closure),*>;
-                }
-            }
-            unsafe fn plain<$($type: Copy,)* $($closure: $bound + Copy),*>(
-                inputs: &[Operand], outputs: &[*mut u8], count: usize,
-            ) {
-                // Every 64-bit ARM CPU has vector instructions and FMA.
-                let call = LoopCall { inputs, outputs, count, is_modern: cfg!(target_arch = "aarch64") };
-                // SAFETY: the caller upholds the loop's contract, and non-capturing closures are zero-sized.
-                unsafe { $loop::<$($type),*>(call, $(zero_sized::<$closure>()),*) }
-            }
-            plain::<$($type,)* $($closure),*>
+            compiled_for!(@choose $sets, ($loop, [$($type),*], [$($closure: $bound),*]))
         }
+    };
+    (@choose [$($set:ident $features:literal),*], $loop:tt) => {{
+        $(
+            #[cfg(target_arch = "x86_64")]
+            if $crate::cpu::instruction_set() >= $crate::cpu::InstructionSet::$set {
+                return compiled_for!(@version [$features], true, $loop);
+            }
+        )*
+        // Every 64-bit ARM CPU has vector instructions and FMA.
+        compiled_for!(@version [], cfg!(target_arch = "aarch64"), $loop)
+    }};
+    (
+        @version [$($features:literal)?], $is_modern:expr,
+        ($loop:ident, [$($type:ident),*], [$($closure:ident: $bound:path),*])
+    ) => {{
+        $(#[target_feature(enable = $features)])?
+        unsafe fn version<$($type: Copy,)* $($closure: $bound + Copy),*>(
+            inputs: &[Operand], outputs: &[*mut u8], count: usize,
+        ) {
+            let call = LoopCall { inputs, outputs, count, is_modern: $is_modern };
+            // SAFETY: the caller upholds the loop's contract, and non-capturing closures are zero-sized.
+            unsafe { $loop::<$($type),*>(call, $(zero_sized::<$closure>()),*) }
+        }
+        version::<$($type,)* $($closure),*>
+    }};
+}
+
+/// Compiles a loop for all CPUs and for AVX2. This suits reductions and copies, which mostly wait for memory.
+macro_rules! compiled_twice {
+    ($($loop:tt)*) => { compiled_for!([Avx2 "avx2,fma,bmi2"], $($loop)*); };
+}
+
+/// Compiles a loop for AVX-512 as well. This suits elementwise loops, which work in the first-level cache.
+macro_rules! compiled_thrice {
+    ($($loop:tt)*) => {
+        compiled_for!([Avx512 "avx512f,avx512bw,avx512dq,avx512vl,bmi2", Avx2 "avx2,fma,bmi2"], $($loop)*);
     };
 }
 

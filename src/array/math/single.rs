@@ -156,6 +156,28 @@ pub(crate) fn ln_1p(x: f32) -> f32 {
     with_special_logarithms(sum, natural(split_ln(sum), lost / sum).copysign(x))
 }
 
+/// Returns ln(eˣ + eʸ), or nan if the result could be inaccurate.
+#[inline(always)]
+pub(crate) fn ln_add_exp(x: f32, y: f32) -> f32 {
+    // The result is larger + ln(1 + eᵈ). Double precision leaves digits to spare when the two cancel.
+    let larger = f64::from(if x > y { x } else { y });
+    let d = -(f64::from(x) - f64::from(y)).abs();
+    let d = if d < -110.0 { -110.0 } else { d };
+    let n = d.mul_add(std::f64::consts::LOG2_E, super::ROUND) - super::ROUND;
+    let r = n.mul_add(-std::f64::consts::LN_2, d);
+    // eʳ is (even + odd) / (even - odd), a Padé approximant, so one division serves it and the logarithm.
+    let q = r * r;
+    let (even, odd) = (q.mul_add(q + 180.0, 1680.0), r * q.mul_add(20.0, 840.0));
+    let numerator = (even + odd) * super::power_of_two(n);
+    // ln(1 + eᵈ) is 2 artanh(s), where s is at most 1/3.
+    let s = numerator / (even - odd).mul_add(2.0, numerator);
+    let (z, w) = (s * s, s * s * (s * s));
+    let pair = |odd: f64| z.mul_add(2.0 / (odd + 2.0), 2.0 / odd);
+    let high = w.mul_add(w.mul_add(pair(17.0), pair(13.0)), pair(9.0));
+    let result = s.mul_add((w * w).mul_add(high, w.mul_add(pair(5.0), pair(1.0))), larger);
+    if result.abs() > 1e-3 * s { result as f32 } else { f32::NAN }
+}
+
 /// Returns `logarithm` if `x` is positive and finite, and otherwise the logarithm of `x`.
 #[inline(always)]
 fn with_special_logarithms(x: f32, logarithm: f32) -> f32 {

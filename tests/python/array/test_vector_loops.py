@@ -3,9 +3,11 @@
 import os
 import pickle
 import platform
+import re
 import subprocess
 import sys
 import warnings
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -37,7 +39,7 @@ def samples(dtype, count, seed=0):
 @np.errstate(all="ignore")
 def test_each_ufunc_is_fused_and_gives_numpys_results(dtype):
     code = np.dtype(dtype).char
-    others = {"f": [*APPROXIMATED, "hypot"], "d": APPROXIMATED, "D": ["absolute"]}.get(code, [])
+    others = [*APPROXIMATED, "hypot", "logaddexp"] if code in "fd" else ["absolute"] if code == "D" else []
     for name in UFUNCS:
         ufunc = getattr(np, name)
         has_loop = any(one.startswith(code * ufunc.nin + "->") for one in ufunc.types)
@@ -68,6 +70,57 @@ def test_functions_are_within_two_units_and_keep_special_values(name, dtype):
         is_right |= actual == function(x)
     is_right &= np.signbit(actual) == np.signbit(rounded)
     assert x[~np.where(np.isnan(exact), np.isnan(actual), is_right)].tolist() == []
+
+
+def pairs(dtype):
+    """Return pairs of operands: of all sizes, special ones, near multiples, and logarithms of sums near 1."""
+    limits = np.finfo(dtype)
+    random = np.random.default_rng(0)
+    edges = [limits.max, limits.tiny, limits.smallest_subnormal, 1 / limits.eps, 2 / limits.eps]
+    edges += [0.1, 3, 87, 104, 110, 708, 709, 745, 746, 747]
+    x, y, p = samples(dtype, 3000), samples(dtype, 3000, 1), random.random(3000)
+    multiples = y * np.rint(x * 1000)
+    groups = [
+        np.reshape(np.meshgrid(*[[*SPECIAL, *edges, *np.negative(edges)]] * 2), (2, -1)),
+        np.frombuffer(random.bytes(48_000), dtype).reshape(2, -1),
+        *[(x * scale, y) for scale in (1e-7, 1, 20, 400, 1 / limits.eps)],
+        *[(x * 20, y * scale) for scale in (0, 1e-12, 1e-4)],
+        *[(np.nextafter(multiples, toward), y) for toward in (-np.inf, multiples, np.inf)],
+        *[(np.log(p), np.log1p(-p) + y * scale) for scale in (0, 1e-4, 0.1)],
+    ]
+    return np.concatenate(groups, axis=1, dtype=dtype)
+
+
+@pytest.mark.parametrize("dtype", ["f4", "f8"])
+@pytest.mark.parametrize("name", ["logaddexp", "hypot", "fmod", "remainder", "floor_divide"])
+@np.errstate(all="ignore")
+def test_functions_of_two_floats_equal_numpys_or_are_within_two_units(name, dtype):
+    function = getattr(np, name)
+    x, y = pairs(dtype)
+    actual, wanted = function(da.asarray(x), y).compute(), function(x, y)
+    is_right = actual == wanted
+    if name in ("logaddexp", "hypot"):
+        if np.finfo(np.longdouble).eps >= np.finfo(dtype).eps:
+            pytest.skip("this platform has no wider float to compare with")
+        exact = function(x.astype(np.longdouble), y)
+        is_right |= abs(actual - exact) <= 2 * np.spacing(abs(exact.astype(dtype)))
+    is_right &= np.signbit(actual) == np.signbit(wanted)
+    is_wrong = ~np.where(np.isnan(wanted), np.isnan(actual), is_right)
+    assert list(zip(x[is_wrong], y[is_wrong], strict=True)) == []
+
+
+@pytest.mark.parametrize("dtype", ["f4", "f8"])
+@pytest.mark.parametrize("name", ["logaddexp", "hypot", "remainder"])
+@np.errstate(all="ignore")
+def test_a_result_of_two_floats_depends_on_neither_its_position_nor_on_scalars(name, dtype):
+    function = getattr(da, name)
+    x = np.random.default_rng(0).permutation(pairs(dtype)[0])[:300]
+    y = np.full_like(x, -0.7)
+    forward, backward = da.compute(function(da.asarray(x), y), function(y, da.asarray(x)))
+    for count in (1, 7, 17, 63, 64, 65, 129, 299):
+        part = da.asarray(x[-count:])
+        np.testing.assert_array_equal(function(part, y[0]), forward[-count:])
+        np.testing.assert_array_equal(function(y[0], part), backward[-count:])
 
 
 @pytest.mark.parametrize("dtype", ["f4", "f8"])
@@ -143,10 +196,14 @@ def test_nan_becomes_the_integer_that_numpy_gives_on_this_cpu(to):
 
 @pytest.mark.slow
 @pytest.mark.skipif(platform.machine() not in ("x86_64", "AMD64"), reason="only x86-64 has AVX-512")
-def test_all_of_this_holds_without_numpys_widest_vectors():
+@pytest.mark.parametrize("disabled", ["512|X86_V4", "AVX|FMA3|X86_V[34]"], ids=["AVX2", "baseline"])
+def test_all_of_this_and_random_programs_hold_for_narrower_vectors(disabled):
     features = np.show_config("dicts")["SIMD Extensions"].get("found", [])
-    widest = [name for name in features if "512" in name or name == "X86_V4"] or features
-    environment = {**os.environ, "NPY_DISABLE_CPU_FEATURES": " ".join(widest)}
+    names = " ".join(name for name in features if re.search(disabled, name))
+    if not names:
+        pytest.skip("the other tests already use these vectors")
+    files = [__file__, Path(__file__).with_name("test_random_programs.py")]
+    environment = {**os.environ, "NPY_DISABLE_CPU_FEATURES": names}
     subprocess.run(
-        [sys.executable, "-m", "pytest", "-q", "-m", "not slow", __file__], env=environment, check=True
+        [sys.executable, "-m", "pytest", "-q", "-m", "not slow", *files], env=environment, check=True
     )
