@@ -5,18 +5,29 @@ from __future__ import annotations
 import random
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
-from typing import NamedTuple
+from dataclasses import replace
+from itertools import zip_longest
+from typing import Literal, NamedTuple
 
 from coterie.testing._actors.instrumentation.effects import Point, point_of
-from coterie.testing._actors.simulator.plans import FAULTS_MAX, USUAL_TTL, ActorFault, FaultKind, Step
+from coterie.testing._actors.simulator.plans import (
+    FAULTS_MAX,
+    USUAL_TTL,
+    ActorFault,
+    FaultKind,
+    FixedPlan,
+    Step,
+)
 from coterie.testing._actors.simulator.simulation import current
 
 # The most turns for which a switch holds a thread while others are busy.
 _HOLD_MAX = 20_000
-# For how many seconds a pause holds back the answer for one asyncio task.
-_LATE_ANSWER = 1.5
+# For how many seconds a pause holds back the answer for one asyncio task or thread: just below a client's timeout.
+_LATE_ANSWER = 4.5
 # At most this many actors get a recording in which they go first.
 _LEADERS_MAX = 8
+# The second switch of a pair comes at most this many effects after the first.
+_DISTANCE_MAX = 8
 # How many repetitions of a line it takes to make a fault as unpromising as one among reads, and as a crash there.
 _READ_RANK = 3
 _REDUNDANT_RANK = 8
@@ -140,7 +151,7 @@ def _faults_at(
     if point.has_rival and step.action not in ("sleep", "close"):
         yield _switch(point, end)
     if step.action == "answer":
-        if point.has_rival and "pause" in kinds:
+        if "pause" in kinds:
             yield _fault("pause", step, _LATE_ANSWER)
         return
     if "crash" in kinds:
@@ -165,6 +176,8 @@ class Weights:
     """How promising each place in the code is, according to some recordings."""
 
     def __init__(self, recordings: Sequence[Recording]) -> None:
+        self._recordings = recordings
+        self._combinations: list[_Combination] = []
         self.end = max(recording.end for recording in recordings)
         self.released_keys = {
             it for each in recordings for keys in each.released_keys.values() for it in keys
@@ -181,9 +194,37 @@ class Weights:
             visits[point.step.thread, point.step.place] += 1
             self.total += self.places[point.step.place] / visits[point.step.thread, point.step.place]
 
+    def combination(self, number: int, kinds: Collection[FaultKind], pause: float | None) -> _Combination:
+        """Return a combination by its number, from 1. There are at least as many as there are trials."""
+        self._combinations = self._combinations or _combinations_of(trials_of(self._recordings, kinds, pause))
+        return self._combinations[number - 1]
+
+
+class _Combination(NamedTuple):
+    """A trial, and what follows its fault."""
+
+    trial: Trial
+    #: A second switch, the same fault at each retry, or random faults.
+    sequel: Literal["switch", "repeat", "random"]
+    #: How many effects of others lie between the two switches.
+    distance: int = 0
+
+
+def _combinations_of(trials: Sequence[Trial]) -> list[_Combination]:
+    """Return pairs of switches and series of faults in turn. Those with a low rank tend to come first."""
+    draw = random.Random("combinations").random  # noqa: S311 - not used for security
+    switches = [trial for trial in trials if trial.fault.kind == "switch"]
+    distances = range(min(len(switches), _DISTANCE_MAX))
+    pairs = [_Combination(trial, "switch", distance) for trial in switches for distance in distances]
+    series = [_Combination(trial, "random") for trial in trials if trial.fault.kind != "switch"]
+    series += [_Combination(trial, "repeat") for trial in trials if trial.fault.applied]
+    for group in (pairs, series):
+        group.sort(key=lambda it: draw() * (1 + it.trial.rank))
+    return [it for both in zip_longest(pairs, series) for it in both if it]
+
 
 class CombinationPlan:
-    """Draws a few faults among the effects, also in code that only an earlier fault leads to."""
+    """Strikes with a trial's fault and then with its sequel, also in code that only the first fault leads to."""
 
     has_parts = True
 
@@ -195,24 +236,42 @@ class CombinationPlan:
         self._weights = weights
         self._kinds = kinds
         self._pause = pause
-        self._faults_left = FAULTS_MAX
+        trial, self._sequel, self._distance = weights.combination(number, kinds, pause)
+        self._fault = trial.fault
+        self._start = FixedPlan([*trial.switches, trial.fault])
+        self._struck: Step | None = None
+        self._faults_left = 1 if self._sequel == "switch" else FAULTS_MAX - 1
         self._visits = Counter[object]()
 
     def note_ttl(self, ttl: float) -> None:
         pass
 
     def fault_at(self, step: Step) -> ActorFault | None:
-        weight = self._weights.places.get(step.place, 1.0)
-        if not (weight and self._faults_left) or current.thread is None:
-            return None
-        self._visits[step.thread, step.place] += 1
-        if self._draw() * self._weights.total * self._visits[step.thread, step.place] >= FAULTS_MAX * weight:
-            return None
-        point = point_of(current.simulation, current.thread, step)
-        faults = [
-            *_faults_at(point, self._kinds, self._pause, self._weights.end, self._weights.released_keys)
-        ]
+        if self._struck is None:
+            if (fault := self._start.fault_at(step)) is self._fault:
+                self._struck = step
+            return fault
+        faults = self._candidates(step, self._struck) if self._faults_left else []
         if not faults:
             return None
         self._faults_left -= 1
         return faults[int(self._draw() * len(faults))]
+
+    def _candidates(self, step: Step, struck: Step) -> list[ActorFault]:
+        weights = self._weights
+        weight = weights.places.get(step.place, 1.0)
+        if not weight or current.thread is None:
+            return []
+        if self._sequel == "repeat":
+            is_retry = (step.thread, step.place) == (struck.thread, struck.place)
+            return [replace(self._fault, step=step.number, part=step.part)] if is_retry else []
+        point = point_of(current.simulation, current.thread, step)
+        if self._sequel == "switch":
+            is_other = step.thread != struck.thread or step.action == "answer"
+            switches = [*_faults_at(point, (), None, weights.end, ())] if is_other else []
+            self._distance -= len(switches)
+            return switches if self._distance < 0 else []
+        self._visits[step.thread, step.place] += 1
+        if self._draw() * weights.total * self._visits[step.thread, step.place] >= FAULTS_MAX * weight:
+            return []
+        return [*_faults_at(point, self._kinds, self._pause, weights.end, weights.released_keys)]

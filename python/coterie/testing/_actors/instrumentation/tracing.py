@@ -1,7 +1,7 @@
 """Finds the parts of steps: the further moments at which the user's code can be interrupted.
 
 They lie before each statement of an interruptible function, and before each call in a statement that makes several.
-Interruptible are the functions of actors and tasks, those that use a client or a database or that sleep, the helpers
+Interruptible are the functions of actors, tasks and threads, those that use a client or a database or that sleep, the helpers
 of all these, and the packages that the test names. Other functions run in one piece, with all that they call, so that
 a test's model of a service is as atomic as the service.
 """
@@ -28,6 +28,8 @@ from coterie.testing._actors.simulator.statements import Statement, calls_of, st
 
 # These modules call the user's code while they hold a real lock, at which another actor would be stuck.
 _LOCKING = frozenset({"logging", "importlib._bootstrap"})
+# These modules call the function of a thread.
+_THREADS = frozenset({"threading", "concurrent.futures.thread"})
 # A function has at most this many decorators.
 _WRAPPERS_MAX = 20
 
@@ -101,6 +103,10 @@ class Tracer:
     def on_start(self, thread: Thread, frame: FrameType) -> None:
         """Note that a function of the application begins."""
         self._statements[id(frame)] = None
+        # A method, or a function that the test defines, may be a model.
+        is_of_module = frame.f_code.co_qualname.isidentifier()
+        if is_of_module and frame.f_back and frame.f_back.f_globals.get("__name__") in _THREADS:
+            self._add(thread, [frame.f_code])
         if self._is_named(thread, frame):
             self._follow(thread, frame)
         elif self._effects is not None:

@@ -185,6 +185,12 @@ class SimulatedCore:
             )
         site, is_internal = simulation.locate(thread)
         simulation.step(thread, site, name, write_timeout)
+        # A pause stops all threads alike. Only a slow request can arrive after another thread has given up on it.
+        can_be_slow = to is None and name in _DELAYABLE and simulation.scheduler.has_timed_sibling(thread)
+        if can_be_slow and (delay := simulation.delay_of_answer(thread, site)):
+            has_arrived: list[bool] = []
+            delay(lambda: has_arrived.append(True))
+            simulation.scheduler.wait(thread, lambda: has_arrived)
         event = Event(simulation.scheduler.now, thread.name, "request", site, name, arguments, is_internal)
         answer = _Answer(simulation, event, None if to is None else to[1], wrap)
         handle = start((simulation.scheduler.answers, answer))

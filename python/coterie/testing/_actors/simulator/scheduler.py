@@ -221,6 +221,11 @@ class Scheduler:
         """Return whether anything else would happen, if a thread were held."""
         return self.is_holding or any(other is not thread and other.is_busy(self.now) for other in self.queue)
 
+    def has_timed_sibling(self, thread: Thread) -> bool:
+        """Return whether another thread of the same process waits with a timeout."""
+        siblings = (other for other in self.queue if other.process is thread.process and other is not thread)
+        return any(other.is_ready is not None and other.deadline != NEVER for other in siblings)
+
     def offer_turn(self, thread: Thread) -> None:
         """Pass the turn to the first thread that can run, and return when that is the calling one."""
         __tracebackhide__ = True
