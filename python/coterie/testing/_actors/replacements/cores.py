@@ -233,16 +233,26 @@ class SimulatedCore:
             if ttl:
                 self.simulation.plan.note_ttl(ttl)
         write_timeout = timeout if name in _WRITES else None
+        is_conditional = name == "compare_and_swap" or (name == "transaction" and bool(arguments[0]))
+        note_key = functools.partial(self.simulation.leases.note_key, self.thread().process)
+
+        def note_changes(reply: Any) -> Any:
+            # A write that is refused leaves the key with its holder.
+            if not is_conditional or (reply[0] if name == "transaction" else reply):
+                for key, ttl in changes:
+                    note_key(key, ttl, is_conditional=is_conditional)
+            return reply
+
         answer, _ = self.send(
             name,
             arguments,
             to,
             lambda target: method(*arguments, (timeout, *target)),
             write_timeout=write_timeout,
+            wrap=note_changes if is_conditional else None,
         )
-        is_conditional = name == "compare_and_swap" or (name == "transaction" and bool(arguments[0]))
-        for key, ttl in changes:
-            self.simulation.leases.note_key(self.thread().process, key, ttl, is_conditional=is_conditional)
+        if not is_conditional:
+            note_changes(None)
         return None if to else self.wait(answer)
 
     def acquire(
