@@ -20,7 +20,7 @@ import threadpoolctl
 from hypothesis import HealthCheck, settings
 
 import coterie
-from support.actors.simulation import SIMULATION, nothing_is_saved, pytest_pyfunc_call, remarks, summaries  # noqa: F401 - for pytest
+from support.actors.simulation import SIMULATION, nothing_is_saved, pytest_pyfunc_call, summaries  # noqa: F401 - for pytest
 from support.consoles import pytest_configure  # noqa: F401 - a hook
 from support.systems import is_wine, skip_on_windows, wake_event_loops_each_second
 

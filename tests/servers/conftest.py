@@ -22,7 +22,7 @@ from kazoo.handlers.threading import KazooTimeoutError
 
 from coterie._distributed.engines import open_engine
 from proxy import Proxy
-from support.actors.simulation import nothing_is_saved, pytest_pyfunc_call, remarks, summaries  # noqa: F401 - for pytest
+from support.actors.simulation import nothing_is_saved, pytest_pyfunc_call, summaries  # noqa: F401 - for pytest
 from support.consoles import pytest_configure  # noqa: F401 - a hook
 from support.ports import free_ports
 from support.waiting import suspend

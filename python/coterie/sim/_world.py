@@ -85,6 +85,8 @@ class Script:
     end: float = inf
     #: The time in nanoseconds beyond which the simulation does not advance while a failure is being shrunk.
     until: int = NEVER
+    #: Whether the user has looked at a node or an answer.
+    is_observed: bool = False
 
     def line(self, faults: Faults, seconds: float) -> str:
         """Return one line of Python that repeats this simulation. It needs ``from coterie import raft, sim``."""
@@ -589,6 +591,7 @@ class World(_coterie.SimWorld):
         coterie.protocol.Answer or None
             The answer, with a value or an error.
         """
+        self._script.is_observed = True
         reply = self._answer(id)
         return None if reply is None else Answer(id, *reply)
 
@@ -603,6 +606,7 @@ class World(_coterie.SimWorld):
     @property
     def nodes(self) -> dict[int, Any]:
         """All members by id: a :class:`coterie.raft.Status` of a native node, a :class:`Process`, or None while it is down."""
+        self._script.is_observed = True
         members = {node: self._node(node) for node in range(1, self.members + 1)}
         if not self._snapshots:
             return members

@@ -38,9 +38,7 @@ class Options:
     replay: Replay | None = None
     # The directories in which failures were saved. Pytest's summary lists them.
     saved: list[Path] = field(default_factory=list)
-    # Warnings about tests that passed but have proved little. Pytest's summary lists them.
-    remarks: list[str] = field(default_factory=list)
-    # What each passed test of an application has tried.
+    # What each passed test has tried.
     summaries: list[str] = field(default_factory=list)
     # The running test and its fixtures, as `_stores` knows them.
     authors: list[object] = field(default_factory=list)

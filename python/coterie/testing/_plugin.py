@@ -213,24 +213,22 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
     output = getattr(session.config, "workeroutput", None)
     if output is not None:
         options = _options.current
-        output["coterie"] = [*map(str, options.saved)], options.remarks, options.summaries
+        output["coterie"] = [*map(str, options.saved)], options.summaries
 
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_testnodedown(node: object) -> None:
     """Collect the data for the summary from a worker of pytest-xdist that has ended."""
-    saved, remarks, summaries = getattr(node, "workeroutput", {}).get("coterie", ((), (), ()))
+    saved, summaries = getattr(node, "workeroutput", {}).get("coterie", ((), ()))
     _options.current.saved.extend(map(Path, saved))
-    _options.current.remarks.extend(remarks)
     _options.current.summaries.extend(summaries)
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """List what the tests of applications have tried, the saved failures, and the tests that have proved little."""
+    """List what the simulated tests have tried, and the saved failures."""
     sections = {
         "what the simulations have tried": _options.current.summaries,
         "failed simulations": [*map(_options.shown, _options.current.saved)],
-        "simulations that prove little": _options.current.remarks,
     }
     for title, lines in sections.items():
         if lines:

@@ -7,14 +7,22 @@ import functools
 import logging
 import sys
 import traceback
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterable, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    Awaitable,
+    Callable,
+    Collection,
+    Coroutine,
+    Generator,
+    Iterable,
+    Sequence,
+)
 from dataclasses import dataclass, field, replace
 from math import inf
-from typing import TYPE_CHECKING, Any, NoReturn, Protocol
+from typing import TYPE_CHECKING, Any, Literal, NoReturn, Protocol, get_args
 
 from coterie._base.simulated import EMPTY_HISTORY, history_checks
 from coterie._base.system import console
-from coterie._base.warning import warn_caller
 from coterie.exceptions import ConfigError
 from coterie.testing import _options
 from coterie.testing._arguments import Arguments
@@ -28,6 +36,18 @@ if TYPE_CHECKING:
 
 # The default time for shrinking a failure, in seconds.
 SHRINK = 30.0
+#: Why a test proves nothing, although no simulation has failed.
+Reason = Literal[
+    "nothing-ran",
+    "no-messages",
+    "always-fails",
+    "runs-differ",
+    "database-clock",
+    "shared-connection",
+    "psycopg2",
+    "unknown-module",
+    "empty-history",
+]
 
 
 class Simulations(Protocol):
@@ -44,12 +64,19 @@ def decorator(
     simulations: Callable[[Case], Simulations],
     seeds: int | Iterable[int],
     shrink: float,
+    accept: Collection[Reason],
     setups: Sequence[Callable[..., object]] = (),
 ) -> Callable[[Callable[..., object]], Callable[..., None]]:
     """Return a decorator that runs a test in simulations, which it gets as its parameter `world`."""
     chosen = range(seeds) if isinstance(seeds, int) else tuple(seeds)
     if not chosen:
         raise ConfigError(f"seeds is {seeds!r}; a test needs at least one seed")
+    if (
+        not isinstance(accept, Collection)
+        or isinstance(accept, str)
+        or any(it not in get_args(Reason) for it in accept)
+    ):
+        raise ConfigError(f"accept is {accept!r}; it must be a list of some of {[*get_args(Reason)]}")
 
     def decorate(test: Callable[..., object]) -> Callable[..., None]:
         parameters = Arguments(test, setups)
@@ -71,7 +98,8 @@ def decorator(
                 history_checks.pop()
             # A replay runs one chosen seed, and must pass once its bug is fixed.
             if were_empty == {True} and _options.current.replay is None:
-                warn_caller(f"{EMPTY_HISTORY} (in every simulation of {case.name})")
+                case.flaws["empty-history"] = f"in every simulation, {EMPTY_HISTORY}"
+            case.conclude(accept)
             return case.returned
 
         # Pytest treats the parameters in a signature as fixtures, so `world` must not be among them.
@@ -183,7 +211,7 @@ class _SingleTest:
 
 
 class UnfitTestError(ConfigError):
-    """The test cannot be simulated with any seed, so there is no failure to shrink."""
+    """The test cannot be simulated with any seed, or proves nothing, so there is no failure to shrink."""
 
 
 def is_failure(error: BaseException) -> bool:
@@ -217,6 +245,10 @@ class Case:
     teardown: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)
     # The test's first return value other than None. It is passed on to pytest, which warns about such values.
     returned: object = None
+    #: What the simulations have tried, if all of them have passed.
+    summary: str = ""
+    #: Why they prove nothing, each with its remedy.
+    flaws: dict[Reason, str] = field(default_factory=dict)
 
     def call(self, world: object) -> None:
         """Call the test. Raise an error if it returns a coroutine or a generator, because its body has not run."""
@@ -234,17 +266,18 @@ class Case:
         if self.returned is None:
             self.returned = returned
 
-    def remark(self, text: str) -> None:
-        """Warn that a passed test has proved little, in pytest's summary and in the log."""
-        remark = f"{_options.shown(_options.current.test) or self.name}: {text}"
-        _options.current.remarks.append(remark)
-        logging.getLogger("coterie.testing").warning("%s", remark)
-
-    def summarize(self, text: str) -> None:
-        """Say in pytest's summary what a passed test has tried."""
-        summary = f"{_options.shown(_options.current.test) or self.name}: {text}"
-        _options.current.summaries.append(summary)
-        logging.getLogger("coterie.testing").info("%s", summary)
+    def conclude(self, accept: Collection[Reason]) -> None:
+        """Fail a test that has proved nothing. Otherwise, say in pytest's summary what it has tried."""
+        __tracebackhide__ = True
+        if reasons := [reason for reason in self.flaws if reason not in accept]:
+            lines = "".join(f"- {self.flaws[reason]}\n" for reason in reasons)
+            raise UnfitTestError(
+                f"{self.name} proves nothing:\n{lines}If that is intended, give its decorator accept={[*accept, *reasons]}"
+            )
+        if self.summary:
+            summary = f"{_options.shown(_options.current.test) or self.name}: {self.summary}"
+            _options.current.summaries.append(summary)
+            logging.getLogger("coterie.testing").info("%s", summary)
 
     def time_for_shrinking(self, raised: BaseException, where: str) -> float:
         """Return the seconds for shrinking a failure. Raise the failure if its simulation must not run again."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from math import inf
 from typing import Any
@@ -18,7 +18,7 @@ from coterie.sim._shrink import OUTSIDE, Goal, TimeIsUp, ended_after, failure_of
 from coterie.sim._time import to_nanoseconds
 from coterie.sim._world import can_play, goal_of, script_of
 from coterie.testing import _options
-from coterie.testing._runner import SHRINK, Case, decorator, is_failure
+from coterie.testing._runner import SHRINK, Case, Reason, decorator, is_failure
 from coterie.testing._saving import Files, save
 
 # How many of the most recent events a report shows.
@@ -44,6 +44,7 @@ def worlds(
     seconds: float = 60.0,
     faults: Faults | Swarm | Iterable[Fault] | None = None,
     shrink: float = SHRINK,
+    accept: Collection[Reason] = (),
     **settings: object,
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Run a test in many simulations, and shrink the first simulation that fails.
@@ -70,6 +71,9 @@ def worlds(
         members may stay broken. If the test expects all members to recover, pass ``sim.Faults.swarm(heals="all")``.
     shrink : float, default 30.0
         The time limit for shrinking a failure, in seconds. 0 turns shrinking off.
+    accept : collection of str, optional
+        Reasons for which the test may prove nothing and still pass: ``"nothing-ran"`` (it looks at nodes or answers,
+        lets no time pass and has no invariant), ``"no-messages"`` or ``"empty-history"``.
     **settings
         Further settings of :class:`coterie.sim.World`: ``clients``, ``fidelity``, ``latency``, …
 
@@ -132,7 +136,7 @@ def worlds(
     # Keep enough trace rows for all steps of a short simulation, because `aimed` picks one step as a fault's target.
     options = {"members": members, "faults": plan, "trace_rows": 2 * SHORT, **settings}
 
-    return decorator(functools.partial(_WorldTest, factory, options, float(seconds)), seeds, shrink)
+    return decorator(functools.partial(_WorldTest, factory, options, float(seconds)), seeds, shrink, accept)
 
 
 @dataclass
@@ -143,6 +147,8 @@ class _WorldTest:
     settings: dict[str, Any]
     seconds: float
     case: Case
+    # Whether the test has seen anything of a simulation, or has left the checks to it.
+    has_checked: bool = False
 
     def search(self, seeds: Sequence[int]) -> None:
         sent = disturbed = 0
@@ -158,10 +164,17 @@ class _WorldTest:
             disturbed += world.statistics["disturbed"]
             if raised is not None:
                 self.explain(seed, world, raised, f"simulation {number} of {len(seeds)}")
-        if sent and not disturbed and self.settings["faults"]:
-            self.case.remark(f"no fault affected any of the {sent:,} messages in {len(seeds)} simulations")
-        elif not sent and self.settings["members"] > 1:
-            self.case.remark(f"no member sent a message to another in {len(seeds)} simulations")
+        if not self.has_checked:
+            self.case.flaws["nothing-ran"] = (
+                "it has looked at the simulation before any time had passed: call world.run before the assertions"
+            )
+        if not sent and self.settings["members"] > 1:
+            self.case.flaws["no-messages"] = (
+                f"no member sent a message to another in {len(seeds)} simulations: send a request that makes them "
+                "talk, or pass members=1"
+            )
+        if sent and not disturbed and plan:
+            self.case.summary = f"no fault affected any of the {sent:,} messages in {len(seeds)} simulations"
 
     def repeat(self, wanted: _options.Replay) -> BaseException | None:
         faults = None if wanted.faults is None else Faults(wanted.faults)
@@ -178,6 +191,7 @@ class _WorldTest:
         script.until = to_nanoseconds(until)
         try:
             self.case.call(world)
+            self.has_checked |= bool(world.now or script.invariants or not script.is_observed)
             if world.now == 0:
                 world.run(self.seconds)
             world.check()

@@ -5,7 +5,6 @@ import contextlib
 import functools
 import re
 import runpy
-import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -97,7 +96,7 @@ def test_given_seeds_run_alone():
         world.run()
 
     test()
-    assert seen == [7, 7, 7, 9]
+    assert seen == [7, 7, 7, 7, 9]
 
 
 def write_under_lock(client, ttl, inside):
@@ -423,11 +422,9 @@ def test_models_and_single_calls_stay_atomic(add, summaries):
 
 
 @pytest.mark.slow
-def test_the_named_packages_are_always_interruptible(remarks):
+def test_the_named_packages_are_always_interruptible():
     test = actors(seeds=6, faults=[], interruptible=[__name__])(check_count)
     assert 'before: self["count"] = count + 1' in assert_replays(lambda: test(through_model, Table))
-    actors(seeds=1, faults=[], interruptible=["misspelled"])(check_count)(through_model, Table)
-    assert "names 'misspelled', but no such module" in remarks[0]
 
 
 @pytest.mark.slow
@@ -492,7 +489,7 @@ def test_the_use_of_a_file_is_an_effect(tmp_path, summaries):
     assert "all 2 single faults" in summaries[-1]
 
 
-# Tests that prove little
+# Jobs that fail
 
 
 def failing_job(world, look, tries=1):
@@ -523,10 +520,8 @@ def test_a_failed_assertion_in_a_task_fails_the_test():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("look", [lambda *_: None, read_result])
-def test_a_job_that_succeeds_after_a_failed_assertion_gets_a_remark(look, remarks):
+def test_a_job_may_succeed_after_a_failed_assertion(look):
     calm(failing_job)(look, 2)
-    [remark] = remarks
-    assert "succeeded only after a try had failed with AssertionError: declined" in remark
 
 
 @pytest.mark.slow
@@ -539,9 +534,8 @@ def test_a_job_that_succeeds_after_a_failed_assertion_gets_a_remark(look, remark
         lambda tasks, _: tasks.failures(),
     ],
 )
-def test_a_test_may_expect_a_job_to_fail(look, remarks):
+def test_a_test_may_expect_a_job_to_fail(look):
     calm(failing_job)(look)
-    assert remarks == []
 
 
 def test_a_failed_assertion_in_a_drained_job_fails_the_test():
@@ -560,34 +554,8 @@ def test_a_failed_assertion_in_a_drained_job_fails_the_test():
     assert "declined" in report_of(test)
 
 
-def with_broken_task(world):
-    tasks = Tasks("shop", world.client)
-    tasks.task(lambda: 1 / 0).enqueue()
-    world.start(tasks.work, daemon=True)
-    world.run(1)
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("attempt", "remark"),
-    [
-        (lambda world: None, "no actor was started"),
-        (lambda world: world.start(time.sleep, 1) and None, "call world.run() before its assertions"),
-        (
-            lambda world: world.start(sys.exit, "no URL") and world.run(),
-            "exit-1 has not succeeded in any run",
-        ),
-        (with_broken_task, "the task <lambda> has not succeeded in any run: ZeroDivisionError"),
-    ],
-)
-def test_a_test_that_proves_little_gets_a_remark(attempt, remark, remarks):
-    calm(attempt)()
-    assert len(remarks) == 1
-    assert remark in remarks[0]
-
-
-@pytest.mark.slow
-def test_a_job_that_fails_only_in_some_orders_gets_a_remark(remarks):
+def test_the_summary_names_a_job_that_fails_only_in_some_orders(summaries):
     @actors(seeds=20, faults=[])
     def test(world):
         rows = {}
@@ -603,7 +571,7 @@ def test_a_job_that_fails_only_in_some_orders_gets_a_remark(remarks):
         world.run(1)
 
     test()
-    assert "a job of the task <lambda> has ended with KeyError" in remarks[0]
+    assert "a job of the task <lambda> has ended with KeyError" in summaries[0]
 
 
 def test_a_fault_shows_only_the_fields_that_it_uses():

@@ -20,7 +20,7 @@ import pytest
 import coterie
 import coterie.aio
 from coterie.testing import actors
-from support.actors.simulation import calm, report_of, running
+from support.actors.simulation import calm, report_of, running, without_actors
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")
 PROGRAMS = Path(__file__).with_name("programs") / "actors"
@@ -182,7 +182,7 @@ def test_the_runs_begin_with_the_keys_in_memory():
         for mail in ("first", "second"):
             client.queue("mails").put(mail)
 
-        @calm
+        @without_actors
         def test(world):
             assert client.kv.pop("stock") == b"1"
             assert 90 < client.kv.ttl("session") <= 100
@@ -195,7 +195,7 @@ def test_the_runs_begin_with_the_keys_in_memory():
         assert client.kv["stock"] == b"1"
 
 
-def test_the_keys_of_a_real_cluster_are_missed_aloud(cluster, remarks):
+def test_the_keys_of_a_real_cluster_are_missed_aloud(cluster, summaries):
     @calm
     def test(world, client):
         world.start(client.kv.get, "stock")
@@ -203,7 +203,7 @@ def test_the_keys_of_a_real_cluster_are_missed_aloud(cluster, remarks):
 
     with cluster.connect() as client:
         test(client)
-    assert "the runs begin without its keys" in remarks[0]
+    assert "the runs begin without its keys" in summaries[0]
 
 
 # Locks, queues and executors of the standard library
@@ -496,7 +496,7 @@ def test_a_patch_of_a_client_reaches_its_twins():
         test()
 
 
-def test_datetime_reads_the_simulated_clock(remarks):
+def test_datetime_reads_the_simulated_clock():
     class Moment(dt.datetime):
         pass
 
@@ -518,7 +518,6 @@ def test_datetime_reads_the_simulated_clock(remarks):
 
     stamped = dt.datetime.now(dt.UTC)
     test()
-    assert remarks == []
     assert isinstance(dt.datetime.now, types.BuiltinMethodType)
 
 

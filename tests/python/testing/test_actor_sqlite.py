@@ -10,7 +10,7 @@ import pytest
 from coterie.testing import actors
 from support.actors.database_cases import *  # noqa: F403 - the tests of each database
 from support.actors.database_cases import SCHEMA, Database, check_visits, visit
-from support.actors.simulation import calm, report_of
+from support.actors.simulation import calm, flaw_of, report_of
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")
 
@@ -78,7 +78,7 @@ def test_an_application_keeps_its_own_classes(world):
     world.run()
 
 
-def test_state_that_keeps_later_runs_from_writing_is_noticed(tmp_path, remarks):
+def test_state_that_keeps_later_runs_from_writing_is_noticed(tmp_path):
     path = tmp_path / "orders.db"
     with closing(sqlite3.connect(path)) as database:
         database.execute("CREATE TABLE orders (item)")
@@ -98,5 +98,4 @@ def test_state_that_keeps_later_runs_from_writing_is_noticed(tmp_path, remarks):
         world.start(buy)
         world.run()
 
-    test()
-    assert any("two runs of seed 0 differ" in remark for remark in remarks)
+    assert "only the first has sent the SQL statement" in flaw_of(test, "runs-differ")

@@ -18,7 +18,6 @@ import time
 import uuid
 import weakref
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
-from datetime import datetime
 from time import monotonic, sleep
 
 import pytest
@@ -28,7 +27,7 @@ import coterie.aio
 from coterie.tasks import Tasks
 from coterie.testing import ActorFault, actors, replay
 from coterie.testing._actors.simulator import scheduler, watchdog
-from support.actors.simulation import calm, report_of, running
+from support.actors.simulation import calm, report_of, running, without_actors
 from support.systems import IS_WINDOWS
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")
@@ -114,7 +113,7 @@ def test_other_threads_keep_their_real_clock():
     outsider.start()
     began = time.time()
 
-    @calm
+    @without_actors
     def test(world):
         world.run(2000)
         asked.put(True)
@@ -177,7 +176,7 @@ async def use_recipes_in_loop(client, inside):
 @pytest.mark.parametrize("seeds", [5, pytest.param(300, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("faults", [[], ["crash", "pause", "outage", "unknown"]])
 @pytest.mark.timeout(900)  # a seed takes up to two seconds with free threading on a busy machine
-def test_all_recipes_run_and_repeat(faults, seeds, remarks):
+def test_all_recipes_run_and_repeat(faults, seeds):
     @actors(seeds=seeds, faults=faults)
     def test(world):
         tickets = []
@@ -191,7 +190,6 @@ def test_all_recipes_run_and_repeat(faults, seeds, remarks):
             assert [actor.state for actor in world.actors] == ["returned"] * 3
 
     test()
-    assert remarks == []
 
 
 @calm
@@ -298,7 +296,7 @@ def test_each_actor_has_its_own_twin_of_a_client_from_before():
 
 
 @pytest.mark.slow
-def test_tasks_and_caches_of_a_module_run_in_each_simulation(remarks):
+def test_tasks_and_caches_of_a_module_run_in_each_simulation():
     with coterie.connect("memory:") as client:
         tasks = Tasks("shop", tries=2, retry_delays=[30])
         calls = []
@@ -337,7 +335,6 @@ def test_tasks_and_caches_of_a_module_run_in_each_simulation(remarks):
             assert sorted(calls) == ["tea", "tick", "tick"]
 
         test()
-    assert remarks == []
 
 
 # Faults
@@ -555,6 +552,7 @@ def test_a_wait_times_out_in_a_task_that_was_once_canceled(world):
             await client.queue("mails").get(timeout=1)
 
     world.start(wait, world.client)
+    world.run()
 
 
 @pytest.mark.slow
@@ -788,22 +786,6 @@ def test_a_replay_takes_the_faults_of_a_report():
     )
     with pytest.raises(coterie.ConfigError, match="ActorFault"):
         replay(test, seed=0, faults=[coterie.sim.Crash(node=1)])
-
-
-def test_what_escapes_the_simulation_is_named(remarks):
-    def stamp(clock=time.time, now=datetime.now):
-        coterie.connect().kv["at"] = str(now())
-        clock()
-        time.sleep(unseeded.random())
-        coterie.connect().kv.get("at")
-
-    unseeded = random.Random()
-    running(stamp)()
-    line = stamp.__code__.co_firstlineno
-    assert len(remarks) == 3
-    assert f"test_actors.py:{line + 1} calls the real datetime.now" in remarks[0]
-    assert f"test_actors.py:{line + 2} calls the real time.time" in remarks[1]
-    assert f"test_actors.py:{line + 3}, so" in remarks[2]
 
 
 @pytest.mark.slow

@@ -66,10 +66,8 @@ def test_the_bug_is_found_and_its_replay_passes_after_the_fix(name):
 @pytest.mark.parametrize("name", REPORTS)
 def test_the_fix_passes(name, monkeypatch):
     monkeypatch.setattr(testing._options.current, "seeds", SEEDS)
-    monkeypatch.setattr(testing._options.current, "remarks", [])
     test, _, right = example(name)
     test(right)
-    assert testing._options.current.remarks == []
 
 
 @pytest.mark.slow

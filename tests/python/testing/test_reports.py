@@ -1,13 +1,13 @@
 """What the report of a failure shows, and when a simulated test warns of an empty history."""
 
 import itertools
-import warnings
 
 import pytest
 
 import coterie
 from coterie import check, sim
 from coterie.testing import actors, replay, worlds
+from support.actors.simulation import without_actors
 from support.programs import read_program, run_python
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")
@@ -121,18 +121,14 @@ def test_an_invariant_of_actors_that_returns_a_generator_fails():
         test()
 
 
-@pytest.mark.parametrize("simulated", [worlds(sim.Process, members=1, seeds=3), actors(seeds=3, faults=[])])
-@pytest.mark.parametrize(("answered_seed", "count"), [(1, 0), (None, 1)])
-def test_empty_histories_warn_only_if_no_seed_has_completed_an_operation(simulated, answered_seed, count):
+@pytest.mark.parametrize("simulated", [worlds(sim.Process, members=1, seeds=3), without_actors])
+def test_empty_histories_fail_only_if_no_seed_has_completed_an_operation(simulated):
     @simulated
-    def test(world):
+    def test(world, answered_seed):
         outcome = "ok" if world.seed == answered_seed else "fail"
         check.linearizable([check.Operation(1, "write", 1, start=0, end=1, outcome=outcome)])
 
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        test()
-        replay(test, seed=0)
-    assert sum("proves nothing" in str(it.message) for it in caught) == count
-    with pytest.warns(RuntimeWarning, match="proves nothing"):
-        check.linearizable([])
+    test(1)
+    replay(lambda: test(None), seed=0)
+    with pytest.raises(coterie.ConfigError, match="'empty-history'"):
+        test(None)

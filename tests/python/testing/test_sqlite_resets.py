@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 
 import coterie
-from support.actors.simulation import calm
+from support.actors.simulation import calm, without_actors
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")
 
@@ -58,13 +58,13 @@ def test_all_kinds_of_tables_are_restored(world, path, form):
     world.run()
 
 
-@calm
+@without_actors
 def test_a_deleted_file_is_restored(world, path):
     world.reset_database(path)
     path.unlink()
 
 
-@calm
+@without_actors
 def test_a_file_with_two_names_gets_its_oldest_rows(world, path):
     world.reset_database(path)
     run(path, CHANGES)

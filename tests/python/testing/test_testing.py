@@ -542,10 +542,6 @@ def test_a_test_whose_messages_met_no_fault_says_so(project: Project) -> None:
     def test_without_faults(world):
         world.request(1, "x")
         world.run(0.5)
-
-    @coterie.testing.worlds(Hasty, seeds=5)
-    def test_idle(world):
-        pass
 """),
     )
     for arguments in ((), ("-n", "1")):
@@ -555,7 +551,6 @@ def test_a_test_whose_messages_met_no_fault_says_so(project: Project) -> None:
             "test_hasty.py::test_quick: no fault affected any of the 10 messages in 5 simulations"
             in done.stdout
         )
-        assert "test_hasty.py::test_idle: no member sent a message to another in 5 simulations" in done.stdout
         assert "test_without_faults" not in done.stdout
 
 

@@ -8,7 +8,7 @@ import pytest
 import sqlalchemy
 
 from coterie.testing import actors, replay
-from support.actors.simulation import calm, replay_arguments, report_of, running
+from support.actors.simulation import calm, flaw_of, replay_arguments, report_of, running
 
 
 class Database(NamedTuple):
@@ -61,9 +61,8 @@ def test_a_lost_update_is_found_and_its_values_are_shown(database):
     assert database.count() == 0
 
 
-def test_correct_transactions_take_turns_through_all_faults(database, remarks):
+def test_correct_transactions_take_turns_through_all_faults(database):
     actors(seeds=25)(check_visits)(database, lambda: visit(database, database.locking_read))
-    assert remarks == []
 
 
 @calm
@@ -138,13 +137,17 @@ def test_a_connection_that_a_function_has_cached_serves_all_runs(database):
     connections[0].close()
 
 
-def test_a_connection_from_outside_the_actors_is_named(database, remarks):
+def test_actors_must_not_share_a_connection(database):
     with closing(database.connect()) as connection:
-        calm(lambda world: world.start(lambda: connection.execute("SELECT 1 FROM visits")) and world.run())()
-    assert "was opened outside the actors" in remarks[0]
+
+        def read():
+            connection.execute("SELECT 1 FROM visits")
+
+        running(read)()
+        assert "was opened outside the actors" in flaw_of(running(read, read), "shared-connection")
 
 
-def test_the_clock_of_the_database_is_named_only_in_a_where_clause(database, remarks):
+def test_the_clock_of_the_database_is_refused_only_in_a_where_clause(database):
     def read():
         database.run("SELECT CURRENT_TIMESTAMP FROM visits WHERE count = 0")
 
@@ -152,8 +155,4 @@ def test_the_clock_of_the_database_is_named_only_in_a_where_clause(database, rem
         database.run("SELECT count FROM visits WHERE CURRENT_TIMESTAMP > '2000-01-01'")
 
     running(read)()
-    assert remarks == []
-    running(compare)()
-    [remark] = remarks
-    assert "real clock in a WHERE clause" in remark
-    assert "pass the time from Python" in remark
+    assert "pass the time from Python" in flaw_of(running(compare), "database-clock")

@@ -11,6 +11,7 @@ from coterie.testing import _options
 
 SIMULATION = "simulation"
 calm = coterie.testing.actors(seeds=3, faults=[])
+without_actors = coterie.testing.actors(seeds=3, faults=[], accept=["nothing-ran"])
 
 
 @pytest.fixture
@@ -20,15 +21,8 @@ def nothing_is_saved(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def remarks(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """The warnings about simulated tests that have proved little."""
-    monkeypatch.setattr(_options.current, "remarks", [])
-    return _options.current.remarks
-
-
-@pytest.fixture
 def summaries(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """What the tests of applications have tried."""
+    """What the simulated tests have tried."""
     monkeypatch.setattr(_options.current, "summaries", [])
     return _options.current.summaries
 
@@ -49,6 +43,13 @@ def report_of(test, kind=AssertionError):
     with pytest.raises(kind) as failure:
         test()
     return "\n".join([str(failure.value), *getattr(failure.value, "__notes__", ())])
+
+
+def flaw_of(test, reason):
+    """Return the error of a test that proves nothing, for this reason alone."""
+    report = report_of(test, coterie.ConfigError)
+    assert report.endswith(f"accept={[reason]}"), report
+    return report
 
 
 def replay_arguments(report):

@@ -15,6 +15,7 @@ Terms
 # A module imports only from the rows below its own.
 #
 #   search                     the decorator; tries seeds and single faults, and reports the first failure
+#   verdicts                   decides whether runs that have passed prove anything
 #   runs  exploration          prepares the process and runs the test; the systematic search
 #   world  shrinking           what a test sees; looks for fewer and simpler faults
 #   instrumentation  reports   watches the user's code; describes a run

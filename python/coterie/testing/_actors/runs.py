@@ -80,6 +80,8 @@ class Runner(contextlib.ExitStack):
         )
         #: The tasks that a lifespan has started outside the simulation, for a test client that the test uses.
         self.real_tasks: set[str] = set()
+        #: The first run that has passed, even if it was repeated.
+        self.first_pass: Run | None = None
         self._queues = module_state.Queues()
         self._resets = Resets()
         self._frameworks = Frameworks()
@@ -205,6 +207,8 @@ class Runner(contextlib.ExitStack):
             effects = Effects
         while True:
             run = self._run(seed, plan(), effects, finds_escapes=finds_escapes)
+            if self.first_pass is None and run.failure is None:
+                self.first_pass = run
             self._outside.refuse_changed_collections()
             self._outside.check()
             if self._prepare_for(run):
@@ -319,8 +323,10 @@ class Runner(contextlib.ExitStack):
         outcomes = simulation.outcomes
         fixtures.store(self._keys, world.client.kv)
         self._case.call(world)
+        for actor in world.actors:
+            has_begun = actor.name in simulation.thread_steps or actor.state != "running"
+            outcomes.has_begun[actor.name] = has_begun or (outcomes.has_invariants and not simulation.steps)
         if world.actors and not simulation.steps:
-            outcomes.has_begun_late = not outcomes.has_invariants and bool(simulation.scheduler.queue)
             world.run()
         simulation.scheduler.check(simulation.scheduler.main)
         if (assertion := outcomes.unread_assertion()) is not None:
@@ -359,7 +365,7 @@ def _stuck(simulation: Simulation, thread: str, site: Site | None) -> UnfitTestE
         "It waits or loops outside the simulation, as for a library's lock or for a real socket. Create such "
         "objects in the test or the actor, or replace them with a model"
         + "".join(f"\n{name} has crashed, which frees no lock that is not simulated" for name in crashed)
-        + "".join(f"\n{place_of(place)} {problem}" for place, problem in simulation.escapes.items())
+        + "".join(f"\n{escape}" for escape in simulation.escapes)
     )
 
 

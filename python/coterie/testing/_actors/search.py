@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import importlib.util
 import inspect
 import logging
 import sys
 from collections import Counter
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import zip_longest
 from typing import Any, overload
 
 from coterie._cluster.client.arguments import refused, seconds as checked_seconds
@@ -20,17 +20,15 @@ from coterie.testing import _options
 from coterie.testing._actors.exploration import CombinationPlan, Recording, Weights, leaders_of, trials_of
 from coterie.testing._actors.instrumentation.effects import Effects
 from coterie.testing._actors.instrumentation.tracing import Packages
-from coterie.testing._actors.replacements.databases.statements import keyword_of
 from coterie.testing._actors.reports import report
 from coterie.testing._actors.reports.causes import cause_of
 from coterie.testing._actors.reports.playing import player_of
 from coterie.testing._actors.runs import Run, Runner
 from coterie.testing._actors.shrinking import Failed, Shrinker
-from coterie.testing._actors.simulator.events import Site, place_of
 from coterie.testing._actors.simulator.models import Models, is_model
-from coterie.testing._actors.simulator.outcomes import Successes
 from coterie.testing._actors.simulator.plans import KINDS, ActorFault, FaultKind, FixedPlan, Plan, RandomPlan
-from coterie.testing._runner import SHRINK, Case, decorator
+from coterie.testing._actors.verdicts import OUTSIDE, Evidence, difference
+from coterie.testing._runner import SHRINK, Case, Reason, decorator
 
 _Test = Callable[..., object]
 _SEEDS = 500
@@ -45,9 +43,6 @@ _NAMES_MAX = 5
 _LEFT_STATE = (
     "Cause: the first run passed and the same run then failed, so it has left something in a fixture, a module or a "
     "database, which setup= or world.reset_database would renew."
-)
-_OUTSIDE = (
-    "the test or its actors use a real clock, unseeded random numbers, or state that an earlier run has left"
 )
 
 
@@ -64,6 +59,7 @@ def actors(
     setup: Sequence[Callable[..., object]] | Callable[..., object] = ...,
     pause: float | None = ...,
     atomic: Collection[Callable[..., object] | str] = ...,
+    accept: Collection[Reason] = ...,
 ) -> Callable[[_Test], Callable[..., None]]: ...
 def actors(
     test: _Test | None = None,
@@ -77,6 +73,7 @@ def actors(
     setup: Sequence[Callable[..., object]] | Callable[..., object] = (),
     pause: float | None = None,
     atomic: Collection[Callable[..., object] | str] = (),
+    accept: Collection[Reason] = (),
 ) -> object:
     """Run a test of an application with many orders and faults, and shrink the first run that fails.
 
@@ -109,6 +106,8 @@ def actors(
     atomic
         Classes, functions, and names of packages or modules that model other systems. They run without interruption,
         even if they use a database.
+    accept
+        Reasons for which the test may prove nothing and still pass, such as ``"database-clock"``. The error names them.
 
     Notes
     -----
@@ -176,7 +175,7 @@ def actors(
         tuple(atomic),
     )
     search = functools.partial(_ActorTest, settings)
-    decorate = decorator(search, seeds, checked_seconds("shrink", shrink, or_zero=True), setups)
+    decorate = decorator(search, seeds, checked_seconds("shrink", shrink, or_zero=True), accept, setups)
     return decorate if test is None else decorate(test)
 
 
@@ -237,32 +236,31 @@ class _ActorTest:
         self._progress = _Progress()
         # Whether a seed has passed, and then failed when it ran again.
         self._leaves_state = False
+        self._notes_on_fixtures: list[str] = []
 
     def search(self, seeds: Sequence[int]) -> None:
         __tracebackhide__ = True
-        successes = Successes()
-        escapes: dict[Site, str] = {}
         with self._runner:
             with _without_logs():
-                remarks = self._check_repetition(seeds[0])
+                evidence = self._repeat_without_faults(seeds[0])
                 failed = None
                 with contextlib.closing(self._runs(seeds)) as runs:
                     for run, title in runs:
                         if run.failure is not None:
                             failed = run, title
                             break
-                        successes.add(run.simulation.outcomes)
-                        escapes |= run.simulation.escapes
+                        evidence.add(run)
                         self._progress.note_faults(run.simulation.faults)
+            notes = [*map(str, evidence.escapes), *self._notes_on_fixtures]
             if failed is not None:
-                self._explain(*failed, remarks)
-        self._case.summarize(self._progress.summary())
-        remarks += [it for it in _remarks_on(escapes) if it not in remarks]
+                self._explain(*failed, [*notes, *filter(None, [evidence.unrepeatability()])])
+        self._case.summary = "; ".join([self._progress.summary(), *notes, *evidence.failed_jobs()])
+        self._case.flaws.update(evidence.flaws())
         for argument, names in (("interruptible", self._packages), ("atomic", self._models)):
-            missing = [name for name in names if isinstance(name, str) and name not in sys.modules]
-            remarks += (f"{argument}= names {name!r}, but no such module was imported" for name in missing)
-        for remark in (*remarks, *successes.remarks()):
-            self._case.remark(remark)
+            if unknown := [name for name in names if isinstance(name, str) and _matches_nothing(name)]:
+                self._case.flaws["unknown-module"] = (
+                    f"{argument}= names {unknown[0]!r}, but no such module was imported: give the module's __name__"
+                )
 
     def _runs(self, seeds: Sequence[int]) -> Generator[tuple[Run, str]]:
         """Yield each run, with its title for a report."""
@@ -357,29 +355,33 @@ class _ActorTest:
         effects = functools.partial(Effects, notes_values=True) if notes_values else None
         return self._runner.run(seed, functools.partial(FixedPlan, faults), effects=effects)
 
-    def _check_repetition(self, seed: int) -> list[str]:
-        """Run a seed twice, and describe what escapes the simulation."""
+    def _repeat_without_faults(self, seed: int) -> Evidence:
+        """Run a seed three times, to see whether it repeats and what escapes the simulation."""
         __tracebackhide__ = True
-        first = self._run_seed(seed, finds_escapes=True)
+        run = functools.partial(self._runner.run, seed, functools.partial(FixedPlan, ()))
+        first = run(finds_escapes=True)
         if first.failure is not None and self._runner.try_real_time(seed):
-            first = self._run_seed(seed, finds_escapes=True)
-        second = self._run_seed(seed)
-        remarks = _remarks_on(first.simulation.escapes)
-        if difference := _difference(first, second):
-            remarks.append(f"two runs of seed {seed} {difference}, so {_OUTSIDE}")
-        remarks += (
+            first = run(finds_escapes=True)
+        second = run()
+        evidence = Evidence(self._runner.first_pass or first, second, run())
+        evidence.note_escapes(first)
+        self._leaves_state = first.failure is None and second.failure is not None
+        if first.failure is not None and second.failure is None:
+            self._case.flaws["runs-differ"] = (
+                f"only the first run has failed, with {first.failure!r}, so {OUTSIDE}"
+            )
+        self._notes_on_fixtures += (
             f"{name} of a fixture's TestClient is not simulated: enter the TestClient in an actor, if the task matters"
             for name in sorted(self._runner.real_tasks)
         )
-        self._leaves_state = first.failure is None and second.failure is not None
         if self._runner.has_real_fixture and not first.simulation.outcomes.has_keys:
-            remarks.append(
+            self._notes_on_fixtures.append(
                 "a fixture is a client of a real cluster, but the runs begin without its keys: store them in the test "
                 'or in a set-up, or connect the fixture to "memory:"'
             )
-        return remarks
+        return evidence
 
-    def _explain(self, run: Run, title: str, remarks: list[str]) -> None:
+    def _explain(self, run: Run, title: str, notes: list[str]) -> None:
         """Shrink a failure, save it, and raise it with a note that explains it."""
         __tracebackhide__ = True
         raised: Any = run.failure
@@ -407,8 +409,8 @@ class _ActorTest:
         head = [f"seed {seed}, {title}"]
         if not is_same(small):
             again = self._run_faults(seed, run.simulation.faults)
-            difference = _difference(run, again) or "have different results"
-            head.append(f"this failure may not replay: two runs {difference}, so {_OUTSIDE}")
+            where = difference(run, again) or "have different results"
+            head.append(f"this failure may not replay: two runs {where}, so {OUTSIDE}")
             small = run
             restore_log()
         elif timeout:
@@ -424,7 +426,7 @@ class _ActorTest:
         faults = ", ".join(f"testing.{fault!r}" for fault in small.simulation.faults)
         self._case.fail(
             small.failure or raised,
-            [*head, *remarks, *_account(small, rows)],
+            [*head, *notes, *_account(small, rows)],
             seed=seed,
             arguments=f"seed={seed}, faults=[{faults}]",
             imports="testing",
@@ -454,27 +456,14 @@ def _account(run: Run, rows: list[report.Row]) -> list[str]:
     return [*report.story(rows), *(["at the failure:", *run.waits] if run.waits else []), *remedies]
 
 
-def _remarks_on(escapes: dict[Site, str]) -> list[str]:
-    return [f"{place_of(site)} {problem}" for site, problem in escapes.items()]
-
-
-def _difference(first: Run, second: Run) -> str:
-    """Say where two runs begin to differ, if they do. Values may differ, as long as that changes no step."""
-    last = None
-    for one, other in zip_longest(_steps_of(first), _steps_of(second)):
-        if one is None or one != other:
-            return f"differ after {place_of(last)}" if last else "differ from the start"
-        last = one[2] or last
-    return ""
-
-
-def _steps_of(run: Run) -> Iterator[tuple[int, str, Site | None, str]]:
-    for event in run.simulation.events:
-        # A driver or an ORM sends queries of its own at its first use, and only some runs note parts and values.
-        if event.kind not in ("sql", "part", "read", "write"):
-            yield event.time, event.thread, event.site, event.text
-        elif event.kind == "sql" and (keyword := keyword_of(event.text)) in ("DELETE", "INSERT", "UPDATE"):
-            yield event.time, event.thread, event.site, keyword
+def _matches_nothing(name: str) -> bool:
+    """Return whether no module has a name. One that exists need not be imported by each test that names it."""
+    if name in sys.modules:
+        return False
+    try:
+        return any(it.endswith(f".{name}") for it in [*sys.modules]) or importlib.util.find_spec(name) is None
+    except ImportError:
+        return True
 
 
 @contextlib.contextmanager

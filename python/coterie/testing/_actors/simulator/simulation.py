@@ -27,7 +27,7 @@ from coterie.testing._actors.simulator.events import Effect, Event, Grant, Kind,
 from coterie.testing._actors.simulator.leases import Leases
 from coterie.testing._actors.simulator.models import Models
 from coterie.testing._actors.simulator.monitoring import Monitor
-from coterie.testing._actors.simulator.outcomes import Outcomes
+from coterie.testing._actors.simulator.outcomes import Escape, Outcomes
 from coterie.testing._actors.simulator.plans import ActorFault, Plan, Step, described
 from coterie.testing._actors.simulator.scheduler import (
     MICROSECOND,
@@ -44,6 +44,7 @@ from coterie.testing._actors.simulator.statements import helpers_of, statements_
 
 if TYPE_CHECKING:
     from coterie.testing._actors.instrumentation.tracing import Tracer
+    from coterie.testing._runner import Reason
 
 #: The invariant that fails if a test does not come to an end.
 FINISHES = "no actor waits forever"
@@ -220,8 +221,8 @@ class Simulation:
         self.cleanups = contextlib.ExitStack()
         #: The errors of database statements that have waited too long for another process's lock.
         self.timeouts: list[BaseException] = []
-        #: What the simulation cannot control, by the line that does it.
-        self.escapes: dict[Site, str] = {}
+        #: What the simulation cannot control.
+        self.escapes: dict[Escape, None] = {}
         #: Whether anything has asked for the date, which fixtures may have done, too.
         self.reads_date = False
         #: The ids of the real threads whose event loops serve a test client, which actors have used.
@@ -288,10 +289,12 @@ class Simulation:
             Event(self.scheduler.now, thread, kind, site, text, effect=effect, revision=revision)
         )
 
-    def note_escape(self, site: Site | None, problem: str) -> None:
+    def note_escape(self, site: Site | None, problem: str, reason: Reason | None = None) -> None:
         """Note that a line does something that the simulation cannot control."""
         if site is not None and not self.models.are_running():
-            self.escapes.setdefault(site, problem)
+            self.escapes[Escape(site, problem, reason)] = None
+            if reason == "shared-connection" and current.thread is not None:
+                self.outcomes.sharers.add(current.thread.process.name)
 
     def locate(self, thread: Thread) -> tuple[Site | None, bool]:
         """Return the user's line that has made the present call, and whether it came through a recipe.

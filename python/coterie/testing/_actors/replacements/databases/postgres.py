@@ -217,7 +217,9 @@ class _Adapter:
         if current.simulation.scheduler.is_over and not sql.startswith("ROLLBACK"):
             raise Ended  # a `finally` block of a process that has crashed must not write
         if thread.process.host and not self._takes_part(connection):
-            current.simulation.note_escape(site_of(inspect.currentframe()), statements.SHARED_CONNECTION)
+            current.simulation.note_escape(
+                site_of(inspect.currentframe()), statements.SHARED_CONNECTION, "shared-connection"
+            )
         key = id(connection)
         self._events[key] = (
             statements.begin(thread, sql, parameters) if self._takes_part(connection) else None

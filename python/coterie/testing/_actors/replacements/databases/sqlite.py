@@ -287,7 +287,9 @@ class _Connection(sqlite3.Connection):
         is_effect = self._opener.host and not _CALCULATION.fullmatch(sql)
         event = statements.begin(thread, sql, parameters) if is_effect else None
         if thread.process.host and not self._opener.host:
-            simulation.note_escape(site_of(inspect.currentframe()), statements.SHARED_CONNECTION)
+            simulation.note_escape(
+                site_of(inspect.currentframe()), statements.SHARED_CONNECTION, "shared-connection"
+            )
         if self._user is not thread.process and self._opener.host:
             self._user = thread.process
             thread.process.resources.callback(_roll_back, weakref.ref(self), thread.process, simulation)

@@ -13,10 +13,10 @@ from coterie.testing._actors.simulator.simulation import current
 
 #: How many rows of a result a report shows.
 ROWS_MAX = 3
-#: The remark on a connection that serves several actors.
+#: The problem with a connection that serves several actors.
 SHARED_CONNECTION = (
     "uses a database connection that was opened outside the actors, so nothing is tried between its statements: "
-    "open it in the actor"
+    "open it in the actor, or name its model in atomic="
 )
 # Statements that only configure a connection are no effects.
 _SETTINGS = frozenset({"PRAGMA", "SET", "SHOW", "RESET", "DEALLOCATE"})
@@ -28,6 +28,11 @@ def keyword_of(sql: str) -> str:
     """Return the first word of a statement."""
     match = _FIRST_WORD.match(sql)
     return match[1].upper() if match else ""
+
+
+def is_write(sql: str) -> bool:
+    """Return whether a statement changes rows."""
+    return keyword_of(sql) in ("DELETE", "INSERT", "REPLACE", "UPDATE")
 
 
 def begin(thread: Thread, sql: str, parameters: Any = None) -> Event | None:

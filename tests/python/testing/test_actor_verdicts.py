@@ -1,0 +1,174 @@
+"""A simulated test that proves nothing fails with its reason, and its correct neighbors pass."""
+
+import functools
+import importlib
+import random
+import sys
+import time
+from datetime import datetime
+
+import pytest
+
+import coterie
+from coterie import sim
+from coterie.tasks import Tasks
+from coterie.testing import actors, worlds
+from support.actors.simulation import calm, flaw_of, running
+
+pytestmark = pytest.mark.usefixtures("nothing_is_saved")
+
+
+def without_an_actor(world):
+    world.client.kv["stock"] = "1"
+
+
+def without_running(world):
+    world.start(time.sleep, 1)
+
+
+def with_a_late_actor(world):
+    world.start(time.sleep, 1)
+    world.run()
+    world.start(time.sleep, 1)
+
+
+def with_a_broken_actor(world):
+    world.start(sys.exit, "no URL")
+    world.run()
+
+
+def with_a_broken_task(world):
+    tasks = Tasks("shop", world.client)
+    tasks.task(lambda: 1 / 0).enqueue()
+    world.start(tasks.work, daemon=True)
+    world.run(1)
+
+
+def with_unseeded_numbers(world):
+    world.start(time.sleep, random.Random().random())
+    world.run()
+
+
+@pytest.mark.parametrize(
+    ("test", "reason", "text"),
+    [
+        (without_an_actor, "nothing-ran", "no actor was started"),
+        (without_running, "nothing-ran", "call world.run() before the assertions"),
+        (with_a_late_actor, "nothing-ran", "before sleep-2 began"),
+        (with_a_broken_actor, "always-fails", "the actor exit (SystemExit('no URL'))"),
+        (with_a_broken_task, "always-fails", "the task <lambda> (ZeroDivisionError"),
+        (with_unseeded_numbers, "runs-differ", "two runs of seed 0 differ"),
+    ],
+)
+def test_a_test_that_proves_nothing_fails_unless_it_accepts_the_reason(test, reason, text):
+    assert text in flaw_of(calm(test), reason)
+    actors(seeds=1, faults=[], accept=[reason])(test)()
+
+
+def test_accepting_one_reason_accepts_no_other():
+    with pytest.raises(coterie.ConfigError, match=r"accept=\['runs-differ', 'nothing-ran'\]"):
+        actors(seeds=1, accept=["runs-differ"])(without_an_actor)()
+
+
+@pytest.mark.parametrize("decorator", [actors, worlds])
+@pytest.mark.parametrize("accept", ["nothing-ran", ["nothing"], True])
+def test_an_unknown_reason_is_refused(decorator, accept):
+    with pytest.raises(coterie.ConfigError, match="must be a list of some of"):
+        decorator(accept=accept)
+
+
+@calm
+def test_an_invariant_needs_no_call_of_run(world):
+    world.invariant("time passes forward", lambda world: world.now >= 0)
+    world.start(time.sleep, 1)
+
+
+@calm
+def test_one_actor_of_a_function_may_always_exit_with_an_error(world):
+    for status in (0, 1):
+        world.start(sys.exit, status)
+    world.run()
+
+
+@pytest.mark.parametrize("stamp", [str, datetime.now], ids=["once", "repeated for the date"])
+def test_work_that_only_the_first_run_does_fails_the_test(stamp):
+    handled = set()
+
+    def handle():
+        stamp()
+        if not handled:
+            handled.add("order")
+            coterie.connect().kv["stock"] = "0"
+
+    assert "only the first has sent the request at" in flaw_of(running(handle), "runs-differ")
+
+
+@pytest.mark.parametrize("kind", ["queue", "counter", "lock"])
+def test_the_first_run_may_connect_and_fill_caches(kind):
+    @functools.cache
+    def opened():
+        client = coterie.connect()
+        return client, getattr(client, kind)("shop")
+
+    def visit():
+        opened()[0].counter("visits").add()
+
+    running(visit, visit)()
+
+
+def test_an_actor_may_be_the_first_to_import_a_module_that_stores_keys(tmp_path, monkeypatch):
+    (tmp_path / "stocked_shop.py").write_text(
+        "import coterie\nown = coterie.connect()\nown.kv['stock'] = '1'\n"
+    )
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.delenv("COTERIE_URL", raising=False)
+    try:
+        running(lambda: importlib.import_module("stocked_shop").own.kv["stock"])()
+    finally:
+        sys.modules.pop("stocked_shop").own.close()
+
+
+@pytest.mark.parametrize("argument", ["interruptible", "atomic"])
+def test_a_name_must_match_a_module(argument, tmp_path, monkeypatch):
+    def naming(name):
+        return actors(seeds=1, faults=[], **{argument: [name]})(
+            lambda world: world.start(time.sleep, 1) and world.run()
+        )
+
+    (tmp_path / "unused_shop.py").touch()
+    monkeypatch.syspath_prepend(tmp_path)
+    naming("unused_shop")()
+    for name in ("unused_shops", "time.sleep"):
+        assert f"{argument}= names {name!r}" in flaw_of(naming(name), "unknown-module")
+    monkeypatch.setitem(sys.modules, "src.unused_shop", time)
+    flaw_of(naming("unused_shop"), "unknown-module")
+
+
+class Greeter(sim.Process):
+    def start(self, now, random, records, out):
+        out.set("greet", now + 1)
+
+    def expire(self, now, timer, out):
+        for peer in self.peers:
+            out.send(peer, "hello")
+
+    def receive(self, now, sender, message, out):
+        pass
+
+
+def test_a_protocol_must_run_before_the_assertions():
+    simulated = worlds(Greeter, seeds=2, seconds=5)
+    assert "call world.run" in flaw_of(simulated(lambda world: world.nodes and None), "nothing-ran")
+    simulated(lambda world: None)()
+    simulated(lambda world: world.nodes and world.run(5))()
+    simulated(
+        lambda world: world.nodes and world.invariant("has members", lambda world: len(world.nodes) == 3)
+    )()
+
+
+def test_the_members_of_a_group_must_talk():
+    assert "no member sent a message" in flaw_of(
+        worlds(sim.Process, seeds=2)(lambda world: None), "no-messages"
+    )
+    worlds(sim.Process, seeds=2, members=1)(lambda world: None)()
+    worlds(sim.Process, seeds=2, accept=["no-messages"])(lambda world: None)()
