@@ -7,7 +7,7 @@ import pytest
 from database_servers import Postgres
 
 import coterie
-from support.actors.simulation import calm
+from support.actors.simulation import calm, without_actors
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")
 
@@ -179,7 +179,7 @@ def test_a_dropped_table_is_named_and_the_others_are_restored(server):
     before = database.contents()
     database.run("CREATE TABLE doomed (n int)")
 
-    @calm
+    @without_actors
     def test(world):
         world.reset_database(database.url())
         database.run(f"{CHANGE}; DROP TABLE IF EXISTS doomed")
@@ -195,7 +195,7 @@ def test_a_test_that_ends_in_a_transaction_leaves_no_rows(server, error):
     before = database.contents()
     with psycopg.connect(database.url()) as connection:
 
-        @calm
+        @without_actors
         def test(world):
             world.reset_database(database.url())
             database.run(CHANGE)
@@ -212,7 +212,7 @@ def test_a_reset_outlasts_the_end_of_its_session(server):
     end = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'guest'"
     before = database.contents()
 
-    @calm
+    @without_actors
     def test(world):
         world.reset_database(database.url("guest"))
         database.run(f"{CHANGE}; {end}", "test")
@@ -230,7 +230,7 @@ def test_an_interrupted_reset_is_completed(server):
         monkeypatch.undo()
         raise KeyboardInterrupt
 
-    @calm
+    @without_actors
     def test(world):
         world.reset_database(database.url())
         database.run(CHANGE)
@@ -246,7 +246,7 @@ def test_a_view_that_cannot_get_its_old_rows_is_named(server):
         server, f"{ITEMS} CREATE MATERIALIZED VIEW total AS SELECT sum(n) FROM items; {CHANGE}"
     )
 
-    @calm
+    @without_actors
     def test(world):
         world.reset_database(database.url())
         database.run("REFRESH MATERIALIZED VIEW total")

@@ -703,6 +703,7 @@ def test_a_daemon_thread_ends_with_its_actor(world):
         client.kv["key"] = "value"
 
     world.start(follow, world.client)
+    world.run()
 
 
 @pytest.mark.slow

@@ -362,14 +362,13 @@ class _ActorTest:
         first = run(finds_escapes=True)
         if first.failure is not None and self._runner.try_real_time(seed):
             first = run(finds_escapes=True)
-        second = run()
-        evidence = Evidence(self._runner.first_pass or first, second, run())
+        second, third = run(), run()
+        evidence = Evidence(self._runner.first_pass or first, second, third)
         evidence.note_escapes(first)
         self._leaves_state = first.failure is None and second.failure is not None
-        if first.failure is not None and second.failure is None:
-            self._case.flaws["runs-differ"] = (
-                f"only the first run has failed, with {first.failure!r}, so {OUTSIDE}"
-            )
+        if failure := first.failure or second.failure or third.failure:
+            # This counts only if the search passes.
+            self._case.flaws["runs-differ"] = f"a run has raised {failure!r}, but no later one, so {OUTSIDE}"
         self._notes_on_fixtures += (
             f"{name} of a fixture's TestClient is not simulated: enter the TestClient in an actor, if the task matters"
             for name in sorted(self._runner.real_tasks)

@@ -15,6 +15,8 @@ from coterie.testing._runner import Reason
 OUTSIDE = (
     "the test or its actors use unseeded random numbers, a real clock, or state that an earlier run has left"
 )
+# The requests with which a recipe is opened, which a module may do once.
+_OPENING = frozenset({"range", "entry", "compare_and_swap"})
 _RENEW = "create or reset that state in the test, in setup= or with world.reset_database"
 
 
@@ -112,7 +114,8 @@ def _effects_of(run: Run) -> dict[tuple[Site | None, str], None]:
     return {
         (event.site, "request" if event.kind == "request" else "SQL statement"): None
         for event in run.simulation.events
-        if (event.kind == "request" and event.site) or (event.kind == "sql" and is_write(event.text))
+        if (event.kind == "request" and event.site and not (event.is_internal and event.text in _OPENING))
+        or (event.kind == "sql" and is_write(event.text))
     }
 
 

@@ -32,12 +32,12 @@ def test_that_leaves_a_key():
 
 
 @pytest.mark.usefixtures("prices", "stock")
-@coterie.testing.actors(seeds=2, faults=[])
+@coterie.testing.actors(seeds=2, faults=[], accept=["nothing-ran"])
 def test_with_fixtures(world):
     assert keys_in(world) == {b"imported", b"prices", b"stock"}
 
 
-@coterie.testing.actors(seeds=2, faults=[])
+@coterie.testing.actors(seeds=2, faults=[], accept=["nothing-ran"])
 def test_without_fixtures(world):
     assert keys_in(world) == {b"imported"}
 
