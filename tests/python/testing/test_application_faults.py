@@ -74,26 +74,24 @@ def test_the_fix_passes(name, monkeypatch):
 @pytest.mark.ci
 def test_the_manual_shows_the_report_and_the_saved_replay_fails(tmp_path):
     page = (ROOT / "docs/testing.md").read_text(encoding="utf-8")
-    bank, leaders = re.findall(r"^```python\n(.*?)^```", page, flags=re.MULTILINE | re.DOTALL)
-    (tmp_path / "test_bank.py").write_text(bank)
-    (tmp_path / "test_leaders.py").write_text(leaders)
+    examples = re.findall(
+        r"^```python\n(.*?)^```.*?^\$ pytest (\S+)\n(.*?)^```", page, flags=re.MULTILINE | re.DOTALL
+    )
+    assert len(examples) == page.count("```python")
 
     def run(*arguments):
         return subprocess.run(
             [sys.executable, *arguments], cwd=tmp_path, capture_output=True, text=True, check=False
         )
 
-    output = run("-m", "pytest", "-q").stdout
-    assert "1 failed, 1 passed" in output
-    assert re.search(
-        r"test_leaders.py::test_somebody_takes_over: .* single faults and .*switches tried", output
-    )
-    shown = re.search(r"^\$ pytest test_bank.py\n(.*?)^```", page, flags=re.MULTILINE | re.DOTALL)[1]
-    assert re.search(
-        ".*".join(re.escape(part.strip()) for part in shown.split("…")), output, flags=re.DOTALL
-    ), output
+    for code, name, shown in examples:
+        (tmp_path / name).write_text(code)
+        output = run("-m", "pytest", "-q", name).stdout
+        assert re.search(
+            ".*".join(re.escape(part.strip()) for part in shown.split("…")), output, flags=re.DOTALL
+        ), output
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
-    assert set(re.findall("^E .*", readme, flags=re.MULTILINE)) <= set(shown.splitlines())
+    assert set(re.findall("^E .*", readme, flags=re.MULTILINE)) <= set(page.splitlines())
     saved = tmp_path / ".coterie/test_bank.py-test_no_money_is_lost"
     assert "CRASHES" in (saved / "events.txt").read_text()
     assert "transfer-2 CRASHES" in (saved / "player.html").read_text(encoding="utf-8")
