@@ -7,7 +7,7 @@ import pytest
 
 from coterie.testing import actors
 from coterie.testing._actors.replacements.real_clocks import _has_clock_in_where
-from support.actors.simulation import calm, report_of, running
+from support.actors.simulation import calm, flaw_of, report_of, running
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")
 
@@ -45,14 +45,13 @@ def test_a_name_or_a_text_is_no_clock(value):
     assert not _has_clock_in_where(f"SELECT * FROM job WHERE due = {value}")
 
 
-@pytest.mark.parametrize(("value", "count"), [("now", 1), ("2000-01-01", 0)])
-def test_the_time_now_in_a_parameter_is_named(remarks, value, count):
-    def select():
+def test_the_time_now_in_a_parameter_is_refused():
+    def select(value):
         with closing(sqlite3.connect(":memory:")) as connection:
             connection.execute("SELECT * FROM sqlite_master WHERE name < datetime(?)", [value])
 
-    running(select)()
-    assert ["in a WHERE clause" in remark for remark in remarks] == [True] * count
+    running(lambda: select("2000-01-01"))()
+    flaw_of(running(lambda: select("now")), "database-clock")
 
 
 @pytest.fixture
@@ -95,7 +94,7 @@ def test_a_race_around_a_cache_is_found(new_cache):
     assert "two mails" in report_of(test)
 
 
-def test_all_runs_see_the_statement_of_a_function_of_one_line(remarks):
+def test_all_runs_see_the_statement_of_a_function_of_one_line():
     def write(): dict.fromkeys("a")["a"] = 1  # fmt: skip
 
     @actors(seeds=3)
@@ -104,4 +103,3 @@ def test_all_runs_see_the_statement_of_a_function_of_one_line(remarks):
         world.run()
 
     test()
-    assert not [remark for remark in remarks if "differ" in remark]

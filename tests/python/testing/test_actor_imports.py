@@ -54,10 +54,9 @@ def test_its_lock_does_not_protect_the_cluster(module_with):
 
 
 @pytest.mark.slow
-def test_its_lock_is_freed_by_a_crash_and_its_keys_begin_each_run(module_with, remarks):
+def test_its_lock_is_freed_by_a_crash_and_its_keys_begin_each_run(module_with):
     load = module_with(SHOP)
     actors(seeds=20, faults=["crash"])(sell)(load, "correct")
-    assert remarks == []
     assert dict(load().client.kv) == {b"price": b"3"}
     assert type(load().guard) is type(threading.Lock())
 
@@ -197,7 +196,7 @@ def test_a_lock_of_an_object_whose_constructor_connects_waits_in_simulated_time(
     ],
     ids=["a kept client", "closed clients", "its own event loop"],
 )
-def test_what_it_stores_without_an_address_begins_each_run(module_with, monkeypatch, remarks, source):
+def test_what_it_stores_without_an_address_begins_each_run(module_with, monkeypatch, source):
     monkeypatch.delenv("COTERIE_URL", raising=False)
     load = module_with(f"import asyncio, coterie, coterie.aio\n{textwrap.dedent(source)}")
 
@@ -213,7 +212,6 @@ def test_what_it_stores_without_an_address_begins_each_run(module_with, monkeypa
 
     test()
     test()  # a later test finds the module imported
-    assert remarks == []
 
 
 def test_an_error_after_such_a_connect_gets_no_second_try(module_with, monkeypatch, capsys):

@@ -12,7 +12,7 @@ import pytest
 import coterie
 from coterie._base.inspection.sources import read_tree
 from coterie.testing import ActorWorld, actors, replay
-from support.actors.simulation import calm, replay_arguments, report_of, running
+from support.actors.simulation import calm, replay_arguments, report_of, running, without_actors
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")
 
@@ -216,9 +216,8 @@ def test_the_report_names_the_remedy_for_a_model_with_a_database(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("model", [Bank, Ledger, Ledger.charge, __name__])
-def test_an_atomic_model_is_not_interrupted(tmp_path, model, remarks):
+def test_an_atomic_model_is_not_interrupted(tmp_path, model):
     actors(seeds=20, atomic=[model])(charge_once)(tmp_path / "bank.db", pay)
-    assert remarks == []
 
 
 @pytest.mark.slow
@@ -230,7 +229,7 @@ def test_a_race_between_two_calls_of_an_atomic_model_is_found(tmp_path):
 def test_a_world_can_be_made_from_a_simulation_alone(tmp_path):
     bank = Bank(tmp_path / "bank.db")
 
-    @calm
+    @without_actors
     def test(world):
         ActorWorld(simulation=vars(world)["_simulation"]).reset_database(bank.path)
         assert not bank.count()

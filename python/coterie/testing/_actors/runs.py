@@ -133,11 +133,8 @@ class Runner(contextlib.ExitStack):
         return [each for each, _, _ in self._objects]
 
     @contextlib.contextmanager
-    def _adopting_import(self, spec: ModuleSpec) -> Iterator[Callable[[], None]]:
-        """Treat what the import in a ``with`` block creates like what has existed before the test.
-
-        If the block ends before the import, call the yielded function afterward.
-        """
+    def _adopting_import(self, spec: ModuleSpec) -> Iterator[None]:
+        """Treat what the import in a ``with`` block creates like what has existed before the test."""
         is_application = spec.has_location and origin(spec.origin or "", spec.name) == "user"
         # The application's modules may hold objects of the present run.
         known = self._find_objects() if is_application else self._objects
@@ -147,7 +144,7 @@ class Runner(contextlib.ExitStack):
         if authors:
             _stores.note_author(authors[0])
         try:
-            yield lambda: self._adopt_new_locks(known)
+            yield
         finally:
             if authors:
                 _stores.note_author(None)
@@ -155,12 +152,10 @@ class Runner(contextlib.ExitStack):
             if is_application or any(is_users(sys.modules.get(it)) for it in set(sys.modules) - modules):
                 self._adopt_new_objects(known)
                 self._is_run_outdated |= not threads.issuperset(threading.enumerate())
-
-    def _adopt_new_locks(self, known: list[module_state.Found]) -> None:
-        """Replace the locks that no module led to earlier, such as that of an object whose constructor has connected."""
-        ids = {id(each) for each, _, _ in [*known, *self._objects]}
-        new = [entry for entry in self._find_objects() if id(entry[0]) not in ids]
-        self.enter_context(module_state.adopting(new, []))
+            keys = _keys_among(self._objects)
+            if {it[:2] for it in keys} != {it[:2] for it in self._keys}:
+                self._keys = keys
+                self._is_run_outdated = True
 
     def _adopt_new_objects(self, known: list[module_state.Found]) -> None:
         objects = self._find_objects()
@@ -171,10 +166,6 @@ class Runner(contextlib.ExitStack):
         self.enter_context(module_state.adopting(new, candidates))
         self.enter_context(self._queues.adopting(new))
         self._objects += new
-        keys = _keys_among(self._objects)
-        if {it[:2] for it in keys} != {it[:2] for it in self._keys}:
-            self._keys = keys
-            self._is_run_outdated = True
 
     def _collect_coroutines(self) -> None:
         if self._has_ended_loop:

@@ -124,8 +124,8 @@ def actors(
     tokens with the real time. So the runs begin at the real time if the test calls ``datetime.now``, or if it fails
     at the fixed time and passes at the real one.
 
-    **Imports.** An import runs in the simulation from its first ``connect()`` without an address, or if the test
-    reloads the module. One that fails outside with an error of Coterie's runs again in the simulation.
+    **Imports.** An import runs in the simulation only if the test reloads the module, or if it has failed outside
+    with an error of Coterie's.
 
     **Lock files.** A crash does not remove a file whose existence is the lock. An actor that polls for it does so
     until `seconds` are over, so a lower value gives the report sooner.

@@ -11,6 +11,7 @@ from coterie.testing._actors.replacements.databases.statements import SHARED_CON
 from coterie.testing._actors.replacements.outside import Outside
 from coterie.testing._actors.simulator.events import callers, site_of
 from coterie.testing._actors.simulator.simulation import current
+from coterie.testing._runner import Reason
 
 _NETWORK = frozenset({"socket.connect", "socket.connect_ex"})
 _PLAIN_SQLITE = sqlite3.Connection, sqlite3.Cursor
@@ -32,20 +33,25 @@ class Escapes:
         if getattr(function, "__qualname__", "").startswith("SimpleQueue.put"):
             self._outside.note_signal(site_of(frame))
         elif problem := _problem_of(function, frame):
-            current.simulation.note_escape(site_of(frame), problem)
+            current.simulation.note_escape(site_of(frame), *problem)
 
 
-def _problem_of(function: Any, frame: FrameType) -> str:
+def _problem_of(function: Any, frame: FrameType) -> tuple[str, Reason | None] | None:
     name = getattr(function, "__qualname__", "")
     # On Windows, `socket.socketpair` connects through loopback.
     if name in _NETWORK and not any(it.f_code.co_name.endswith("socketpair") for it in callers(frame)):
-        return "opens a real connection, which simulated time does not wait for"
+        return "opens a real connection, which simulated time does not wait for", None
     if getattr(function, "__module__", None) == "psycopg2._psycopg" and name == "_connect":
-        return "connects with psycopg2, so nothing is tried between its statements: use psycopg 3"
+        return "connects with psycopg2, so nothing is tried between its statements: use psycopg 3", "psycopg2"
     if type(getattr(function, "__self__", None)) in _PLAIN_SQLITE and name.endswith(".execute"):
-        return "" if frame.f_globals["__name__"].startswith("coterie.") else SHARED_CONNECTION
+        return (
+            None
+            if frame.f_globals["__name__"].startswith("coterie.")
+            else (SHARED_CONNECTION, "shared-connection")
+        )
     if name == "lockf":
         return (
-            "locks a file with lockf, which excludes no other actor, because they share a process: use flock"
+            "locks a file with lockf, which excludes no other actor, because they share a process: use flock",
+            None,
         )
-    return ""
+    return None

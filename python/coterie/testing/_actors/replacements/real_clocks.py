@@ -69,4 +69,4 @@ def _note(frame: FrameType | None, problem: str) -> None:
     # A generic view of a framework runs without any line of the user's.
     foreign = (it for it in callers(frame) if not _module_of(it).startswith("coterie."))
     sites = (Site(it.f_code.co_filename, it.f_lineno) for it in foreign)
-    current.simulation.note_escape(site_of(frame) or next(sites, None), problem)
+    current.simulation.note_escape(site_of(frame) or next(sites, None), problem, "database-clock")

@@ -35,25 +35,10 @@ class _Callbacks:
         # The watched functions by their ids, because hashing a long function is slow.
         self._watched: dict[int, CodeType] = {}
         self._traced: dict[int, CodeType] = {}
-        #: What is called before each line of some functions, by the ids of their code.
-        self.interceptors: dict[int, Callable[[], object]] = {}
 
     def watch(self, code: CodeType, frame: FrameType | None, /) -> None:
         """Report the lines of a function from now on."""
         raise NotImplementedError
-
-    @contextlib.contextmanager
-    def intercepting(self, code: CodeType, action: Callable[[], object]) -> Iterator[None]:
-        """Call `action` before each line of a function during a ``with`` block, within that of `installed`."""
-        former = sys.gettrace()
-        self.interceptors[id(code)] = action
-        self.watch(code, None)
-        try:
-            yield
-        finally:
-            del self.interceptors[id(code)]
-            if sys.gettrace() is not former:
-                sys.settrace(former)
 
 
 class _ToolMonitor(_Callbacks):

@@ -90,9 +90,6 @@ def really() -> Iterator[None]:
 
 
 def _on_line(frame: FrameType) -> None:
-    if monitor.interceptors and (action := monitor.interceptors.get(id(frame.f_code))):
-        action()
-        return
     if (thread := current.thread) is None:
         return
     simulation = current.simulation
@@ -518,8 +515,6 @@ class Simulation:
                 if self.tracer is not None:
                     monitor.trace_thread()
                 self.step(thread, None, "start")
-            if monitor.interceptors:
-                monitor.trace_thread()
             run()
         except BaseException as error:  # noqa: BLE001 - the test's main thread raises it
             # A daemon thread may notice that its process closes its clients.
