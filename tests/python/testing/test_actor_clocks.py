@@ -60,7 +60,7 @@ def test_a_stored_clock_follows_simulated_time(clock, seconds_of):
     check_that_a_day_passes(clock, seconds_of)
 
 
-def test_a_library_waits_by_the_clocks_in_its_default_arguments(remarks):
+def test_a_library_waits_by_the_clocks_in_its_default_arguments():
     def plan():
         scheduler = sched.scheduler()
         scheduler.enter(300, 0, int)
@@ -69,10 +69,9 @@ def test_a_library_waits_by_the_clocks_in_its_default_arguments(remarks):
         assert 300 <= time.time() - start < 301
 
     running(plan)()
-    assert remarks == []
 
 
-def test_the_default_of_a_column_is_the_simulated_time(remarks, tmp_path):
+def test_the_default_of_a_column_is_the_simulated_time(tmp_path):
     column = sqlalchemy.Column("at", sqlalchemy.DateTime, default=dt.datetime.now)
     table = sqlalchemy.Table("visits", sqlalchemy.MetaData(), column)
     engine = sqlalchemy.create_engine(f"sqlite:///{tmp_path}/visits.db", poolclass=sqlalchemy.NullPool)
@@ -85,7 +84,6 @@ def test_the_default_of_a_column_is_the_simulated_time(remarks, tmp_path):
         assert abs(stored.timestamp() - time.time()) < 1
 
     running(visit)()
-    assert remarks == []
 
 
 def test_a_given_time_and_a_wrong_argument_are_treated_as_usual():

@@ -220,6 +220,8 @@ class Simulation:
         self.timeouts: list[BaseException] = []
         #: What the simulation cannot control.
         self.escapes: dict[Escape, None] = {}
+        #: The lines that have sent a request during an import, which happens only once.
+        self.import_sites: set[Site | None] = set()
         #: Whether anything has asked for the date, which fixtures may have done, too.
         self.reads_date = False
         #: The ids of the real threads whose event loops serve a test client, which actors have used.
@@ -306,6 +308,8 @@ class Simulation:
             if whose == "user":
                 code = frame.f_code
                 site = site or Site(code.co_filename, frame.f_lineno)
+                if code.co_name == "<module>":
+                    self.import_sites.add(site)
                 if id(code) not in thread.statements:
                     _watch(thread, code, frame.f_globals, frame)
                     if self.tracer is not None:
