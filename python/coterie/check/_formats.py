@@ -8,6 +8,7 @@ import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from operator import attrgetter
 from pathlib import Path
+from types import NoneType
 from typing import Any, cast
 
 from coterie._base.text import decode_text
@@ -106,6 +107,10 @@ def _of_tuple(number: int, row: object) -> list[object]:
 
 def columns_of_table(table: Any) -> Columns:
     """Return the columns of a mapping of lists or of a data frame."""
+    # After `set_index` or `groupby`, a data frame has some of its columns in the index.
+    levels = getattr(getattr(table, "index", None), "names", ())
+    if indexed := [name for name in levels if name in FIELDS and name not in table.columns]:
+        table = table.reset_index(indexed)
     names = [str(name) for name in (table if isinstance(table, Mapping) else table.columns)]
     if problem := _wrong_names(names, "column", "a history"):
         raise ConfigError(problem)
@@ -124,14 +129,35 @@ def _column(name: str, column: Iterable[object]) -> list[object]:
         return list(column)
     # A column of a data frame: convert its scalars to Python objects, and its missing values to None.
     values = column.tolist() if hasattr(column, "tolist") else list(column)
+    if name in {"value", "result", "key"}:
+        _check_unrounded(name, values)
+    return [None if _is_missing(value) else value for value in values]
+
+
+def without_nans(columns: Columns) -> Columns:
+    """Replace NaN, NaT and NA by None, because the rows and lists of a data frame have them for missing values."""
+    replaced = {}
+    for name, column in columns.items():
+        types = set(map(type, column))
+        # Beside None, a NaN is a real value, which a model of the user's may understand.
+        is_exact = name in {"value", "result"} and NoneType in types
+        if is_exact or types <= {NoneType, int, str} or not any(map(_is_missing, column)):
+            continue
+        if name in {"value", "result", "key"}:
+            _check_unrounded(name, column)
+        replaced[name] = [None if _is_missing(value) else value for value in column]
+    columns = columns | replaced
+    if None in columns["end"] and type(first := columns["start"][0]) is int and first >= 2**53:
+        _check_unrounded("end", columns["end"])
+    return columns
+
+
+def _check_unrounded(name: str, values: list[object]) -> None:
     # Pandas converts integers to floats if some are missing, so that large ones may become equal.
-    if name in {"value", "result", "key"} and any(
-        type(it) is float and 2**53 <= abs(it) < 2**64 for it in values
-    ):
+    if any(type(it) is float and 2**53 <= abs(it) < 2**64 for it in values):
         raise ConfigError(
             f"the column {name!r} has integers that were rounded to floats; create it with dtype=object"
         )
-    return [None if _is_missing(value) else value for value in values]
 
 
 def _is_missing(value: object) -> bool:

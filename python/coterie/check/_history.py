@@ -146,7 +146,7 @@ class History(Sequence[Operation]):
             columns = _formats.columns_of_table(operations)
         else:
             columns = _formats.columns_of_rows(operations, Operation)
-        columns = _formats.without_empty_cells(columns)
+        columns = _formats.without_empty_cells(_formats.without_nans(columns))
         starts, ends = in_order(columns["start"], columns["end"], columns.get(_formats.ORDER, ()))
         if starts is not columns["start"]:
             # The Rust core checks this too, but its error message would show the ranks instead of the times.

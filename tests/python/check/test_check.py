@@ -547,7 +547,7 @@ def test_every_model_can_be_chosen_by_its_name() -> None:
         ([Operation("c", "read", start=5, end=4)], "record 0: it ends at 4, before it starts at 5"),
         ([*STALE, Operation("c", "read", start=5)], "record 3: the end is missing; the outcome"),
         ([Operation("c", "read", start=1j, end=2j)], "the times cannot be compared with each other"),
-        ([Operation("c", "read", start=math.nan, end=1)], "record 0: the start is not a number"),
+        ([Operation("c", "read", start=math.nan, end=1)], "record 0: the start is missing"),
         ([Operation("c", "read", start=2**70, end=2**71)], "record 0: the start .* is not a number"),
         ([Operation("c", "read", start=2**60, end=1e19)], "record 0: its time is an integer too large"),
         ([Operation("c", 7, start=0, end=1)], "record 0: the operation is a name"),  # type: ignore[arg-type]

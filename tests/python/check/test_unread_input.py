@@ -141,3 +141,45 @@ def test_a_jepsen_log_that_would_be_misread_is_refused(log, complaint):
 def test_a_log_may_quote_events_in_its_messages():
     log = "INFO jepsen.util - 0 :invoke :read nil\nWARN jepsen.core - slow: {:process 0 :type :invoke :f :read}\n"
     assert len(History.from_jepsen(log)) == 1
+
+
+EXPORTS = {
+    "frame": lambda frame: frame,
+    "records": lambda frame: frame.to_dict("records"),
+    "lists": lambda frame: frame.to_dict("list"),
+    "tuples": lambda frame: frame.itertuples(index=False),
+    "operations": lambda frame: [Operation(**row) for row in frame.to_dict("records")],
+    "index": lambda frame: frame.set_index(["key", "process"]),
+    "index of keys": lambda frame: frame.set_index("key"),
+}
+
+
+def frame_of(rows):
+    return pytest.importorskip("pandas").DataFrame(History(rows).columns())
+
+
+@pytest.mark.parametrize("export", EXPORTS)
+@pytest.mark.parametrize(("result", "outcome"), [(5, "linearizable"), (None, "violation")])
+def test_the_verdict_is_the_same_for_each_form_of_a_data_frame(export, result, outcome):
+    rows = [
+        ("a", "read", None, None, 0, 1),
+        ("a", "write", 5, None, 2, 3),
+        ("a", "write", 6, None, 4, 5, "ok", 1),
+        ("a", "read", None, 6, 6, 7, "ok", 1),
+        ("b", "read", None, result, 8, 9),
+        ("b", "write", 7, None, 10, None, "unknown"),
+    ]
+    assert linearizable(EXPORTS[export](frame_of(rows))).outcome == outcome
+
+
+@pytest.mark.parametrize("export", EXPORTS)
+@pytest.mark.parametrize(("value", "time", "column"), [(2**60, 0, "value"), (1, 2**60, "end")])
+def test_integers_that_a_data_frame_has_rounded_are_refused_in_each_form(export, value, time, column):
+    rows = [("a", "write", value, None, time, time + 1), ("b", "read", None, None, time + 2, None, "unknown")]
+    with pytest.raises(coterie.ConfigError, match=f"'{column}' has integers that were rounded.*dtype=object"):
+        History(EXPORTS[export](frame_of(rows)))
+
+
+def test_a_nan_that_was_written_stays_a_value():
+    history = History([("a", "write", float("nan"), None, 0, 1), ("b", "read", None, None, 2, 3)])
+    assert linearizable(history).is_violation
