@@ -113,9 +113,9 @@ pub(super) unsafe fn zero_sized<F: Copy>() -> F {
     unsafe { mem::transmute_copy::<(), F>(&()) }
 }
 
-compiled_thrice!(unary, unary_loop, <A, B>, (F: Fn(A) -> B));
-compiled_thrice!(binary, binary_loop, <A, B, C>, (F: Fn(A, B) -> C));
-compiled_thrice!(ternary, ternary_loop, <T>, (F: Fn(T, T, T) -> T));
+compiled_twice!(unary, unary_loop, <A, B>, (F: Fn(A) -> B));
+compiled_twice!(binary, binary_loop, <A, B, C>, (F: Fn(A, B) -> C));
+compiled_twice!(ternary, ternary_loop, <T>, (F: Fn(T, T, T) -> T));
 compiled_thrice!(
     /// Returns a loop for a function with three implementations. It uses `Fast` for a tile if `Fits` accepts all of its
     /// arguments, and otherwise `General`, which must agree with it. A CPU without FMA gets `System`, from the system's
@@ -584,7 +584,7 @@ pub fn select(dtype: DType) -> Option<Kernel> {
     }
 }
 
-compiled_thrice!(choose, choose_loop, <T>, ());
+compiled_twice!(choose, choose_loop, <T>, ());
 
 #[inline(always)]
 unsafe fn choose_loop<T: Copy>(call: LoopCall<'_>) {

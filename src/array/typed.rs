@@ -40,12 +40,12 @@ macro_rules! compiled_for {
     }};
 }
 
-/// Compiles a loop for all CPUs and for AVX2. This suits reductions and copies, which mostly wait for memory.
+/// Compiles a loop for all CPUs and for AVX2. A loop that waits for memory is about 10 % slower with AVX-512.
 macro_rules! compiled_twice {
     ($($loop:tt)*) => { compiled_for!([Avx2 "avx2,fma,bmi2"], $($loop)*); };
 }
 
-/// Compiles a loop for AVX-512 as well. This suits elementwise loops, which work in the first-level cache.
+/// Compiles a loop for AVX-512 as well. This suits functions that take many instructions for each element.
 macro_rules! compiled_thrice {
     ($($loop:tt)*) => {
         compiled_for!([Avx512 "avx512f,avx512bw,avx512dq,avx512vl,bmi2", Avx2 "avx2,fma,bmi2"], $($loop)*);
