@@ -148,17 +148,26 @@ def refuse_settings_for_pool(engine: Engine | None, settings: object) -> None:
         raise ConfigError("a pool has its own settings: pass settings= to the pool instead")
 
 
-@contextmanager
-def scheduling(engine: object, settings: Mapping[str, object]) -> Iterator[None]:
+def scheduling(engine: object, settings: Mapping[str, object]) -> contextlib.AbstractContextManager[None]:
     """Validate `retries`, `resources` and `settings`, and apply them to the tasks that the block starts."""
     options = {name: settings[name] for name in ("retries", "resources") if settings.get(name)}
+    selected = settings.get("settings")
+    return (
+        _scheduling(engine, options, selected)
+        if options or selected is not None
+        else contextlib.nullcontext()
+    )
+
+
+@contextmanager
+def _scheduling(engine: object, options: Mapping[str, object], selected: object) -> Iterator[None]:
     if options and getattr(engine, "is_local", True):
         raise ConfigError(f"{min(options)}= applies only to a cluster: pass its address as engine=")
     if type(retries := options.get("retries", 0)) is not int or retries < 0:
         raise ConfigError(f"retries must be a whole number, at least 0, not {retries!r}")
     if not isinstance(resources := options.get("resources", {}), Mapping):
         raise ConfigError(f"resources must be a dict such as {{'GPU': 1}}, not {resources!r}")
-    with _setting(task_options, {**task_options.get(), **options}), _selecting(settings.get("settings")):
+    with _setting(task_options, {**task_options.get(), **options}), _selecting(selected):
         yield
 
 

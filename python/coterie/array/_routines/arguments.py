@@ -37,6 +37,8 @@ def axes_of(axis: Axes, ndim: int) -> tuple[int, ...]:
     """Return the axes that `axis` names, counted from 0; raise an error for missing or repeated axes."""
     if axis is None:
         return tuple(range(ndim))
+    if isinstance(axis, int):
+        return (axis_of(axis, ndim),)
     axes = tuple(axis_of(one, ndim) for one in as_tuple(axis))
     if len(set(axes)) < len(axes):
         raise ValueError("duplicate value in 'axis'")

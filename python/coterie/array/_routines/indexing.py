@@ -37,6 +37,8 @@ __all__ = [
 def _each_axis(key: object, ndim: int) -> list[Any]:
     """Return the parts of an index, with the ellipsis written out as slices; None stands for a new axis."""
     parts: list[Any] = list(key) if isinstance(key, tuple) else [key]
+    if _are_basic(parts) and len(parts) <= ndim:
+        return parts + [slice(None)] * (ndim - len(parts))
     # Copy index arrays and lists, because the caller may change them before the result is computed.
     parts = [
         # An empty list would become an array of floats, which is not a valid index.
@@ -55,6 +57,11 @@ def _each_axis(key: object, ndim: int) -> list[Any]:
     position = ellipses[0] if ellipses else len(parts)
     parts[position : position + len(ellipses)] = [slice(None)] * (ndim - used)
     return parts
+
+
+def _are_basic(parts: list[Any]) -> bool:
+    """Whether an index has only integers and slices, as most have. It then need not be searched for arrays."""
+    return {int, slice}.issuperset(map(type, parts))
 
 
 def _is_mask(part: object) -> bool:
@@ -133,7 +140,8 @@ def _separator(key: object, parts: list[Any]) -> int | None:
 
 
 def _get_parts(x: Array, parts: list[Any]) -> Array:
-    if any(_is_mask(part) and not part.ndim for part in parts):
+    is_basic = _are_basic(parts)
+    if not is_basic and any(_is_mask(part) and not part.ndim for part in parts):
         return _get_by_flag(x, parts)
     if len(parts) == x.ndim and all(map(_is_everything, parts, x.shape)):
         return x  # as in dask; NumPy returns a view
@@ -141,7 +149,7 @@ def _get_parts(x: Array, parts: list[Any]) -> Array:
         # NumPy selects the objects later. To find the result's shape now, apply the index to an integer array.
         unresolved = AwaitsElements(_elements, [x, parts], {})
         return describe(unresolved, _same_shape, [x, *_placeholders(parts)], {}, np.empty(0, x.dtype))
-    if is_unresolved(x) or any(isinstance(part, Array) for part in parts):
+    if is_unresolved(x) or (not is_basic and any(isinstance(part, Array) for part in parts)):
         return _get_lazy(x, parts)
     return _pick(x, parts, advanced_first=False)
 
@@ -264,7 +272,7 @@ def _pick(x: Array, parts: list[Any], advanced_first: bool) -> Array:
     """
     parts = _without_masks(parts, x)
     # As in NumPy, integers count as index arrays if the key also has an array. This affects the axis order.
-    has_array = any(isinstance(part, np.ndarray) and part.ndim for part in parts)
+    has_array = not _are_basic(parts) and any(isinstance(part, np.ndarray) and part.ndim for part in parts)
     tables: dict[int, NDArray] = {}
     chunks: list[tuple[int, ...]] = []
     axes: list[ViewAxis] = []
@@ -352,6 +360,8 @@ def _outer(table: NDArray, along: int, parts: tuple[int, ...]) -> tuple[ViewAxis
 
 def _without_masks(parts: list[Any], x: Array) -> list[Any]:
     """Replace each NumPy mask in an index by the index arrays of its true elements."""
+    if _are_basic(parts):
+        return parts
     plain: list[Any] = []
     axis = 0
     for part in parts:

@@ -367,7 +367,7 @@ def _run_here(context: ComputeContext, nodes: list[ArrayNode]) -> Sequence[Array
         return []
     report = None if context.progress is None else context.progress.begin_run(not context.is_step)
     # The functions that the engine calls work for this request, on whichever thread they run.
-    inner = replace(context, progress=None)
+    inner = context if context.progress is None else replace(context, progress=None)
     join = functools.partial(setattr, this_thread, "context", inner)
     with inside(context=inner):
         return array_compute(
