@@ -1,4 +1,4 @@
-"""The fast paths for QR, histograms, sorting, quantiles and FFT give NumPy's results and dtypes, for each dtype."""
+"""The fast paths, as for QR, histograms, sorting and FFT, give NumPy's results and dtypes, for each dtype."""
 
 from __future__ import annotations
 
@@ -147,3 +147,91 @@ def test_fourier_transforms_match_numpy(dtype: str) -> None:
     ]:
         assert_same(lambda xp, x: getattr(xp.fft, name)(x, n, 0, norm), values, is_exact=False)  # noqa: B023
     assert_same(lambda xp, x: xp.fft.fft2(x), values, is_exact=False)
+
+
+@pytest.mark.parametrize("dtype", REALS)
+def test_isin_with_few_values_matches_numpy(dtype: str) -> None:
+    values = drawn(dtype, (30, 7), is_wide=True)
+    own = values.ravel()
+    for tests in ([], 1, [np.nan, np.inf, -0.0], [[True], [False]], own[:8], own[:9], [-1, 2**40], [0.5, 2]):
+        for invert in (False, True):
+            assert_same(lambda xp, x: xp.isin(x, tests, invert=invert), values)  # noqa: B023
+
+
+def test_isin_tells_large_signed_and_unsigned_integers_apart() -> None:
+    values = np.array([2**63 - 1, 2**63, 2**64 - 1], np.uint64)
+    assert da.isin(values, [2**63 - 1, -1]).compute().tolist() == [True, False, False]
+
+
+@pytest.mark.parametrize("dtype", ["M8[ns]", "M8[D]", "m8[s]", ">M8[s]"])
+@pytest.mark.parametrize("name", ["min", "max", "nanmin", "nanmax"])
+def test_extremes_of_times_treat_nat_as_numpy_does(dtype: str, name: str) -> None:
+    ticks = np.random.default_rng(0).integers(-1000, 1000, (40, 6))
+    least, greatest = np.iinfo(np.int64).min, np.iinfo(np.int64).max
+    ticks[3, 1] = ticks[:, 2] = least  # NaT
+    ticks[5, 3], ticks[6, 3] = least + 1, greatest
+    times = ticks.astype(dtype)
+    for axis in (None, 0, 1):
+        got = getattr(da, name)(da.from_array(times, chunks=(7, 4)), axis=axis).compute()
+        np.testing.assert_array_equal(got, getattr(np, name)(times, axis=axis), strict=True)
+
+
+@pytest.mark.parametrize(
+    ("old", "new"), [("M8[s]", "i8"), ("i8", "m8[D]"), (">M8[s]", "i8"), ("m8[s]", ">i8")]
+)
+def test_a_view_between_times_and_integers_keeps_the_bytes(old: str, new: str) -> None:
+    values = drawn("i8", 3000, is_wide=True).view(old)
+    got = da.from_array(values, chunks=700).view(new).compute()
+    assert (got.dtype, got.tobytes()) == (new, values.tobytes())
+
+
+@pytest.mark.parametrize("dtype", ["u1", "f4", "f8", "c16"])
+@pytest.mark.parametrize("axis", [0, 1, 2])
+def test_many_small_parts_of_any_layout_are_joined(dtype: str, axis: int) -> None:
+    def joined(xp: Any, x: Any) -> Any:
+        picked = x[[4, 0, 3, 3, 1]]
+        forms = [
+            x,
+            x.T,
+            x[::-1, ::-1],
+            x + x,
+            picked,
+            picked * 2,
+            xp.broadcast_to(x[1], x.shape),
+            x * 0 + x[0, 0],
+        ]
+        return xp.stack(forms * 12, axis=axis)
+
+    values = drawn(dtype, (5, 5))
+    assert_same(joined, values)
+    assert_same(lambda xp, x: joined(xp, x)[1:, ::2] * 2, values)
+
+
+@pytest.mark.parametrize("length", [1, 2, 600, 1024, 1025, 2049])
+def test_selected_rows_are_read_in_place_at_any_length(length: int) -> None:
+    values = drawn("f8", (6, length))
+    rows = [5, 0, 0, 3]
+    assert_same(lambda xp, x: x[rows], values)
+    assert_same(lambda xp, x: x[rows] - x[rows][:, :1], values)
+    assert_same(lambda xp, x: x[:, np.arange(length) * 7 % length].max(axis=1), values)
+
+
+@pytest.mark.parametrize("dtype", ["u1", "f4", "f8", "c16"])
+@pytest.mark.parametrize(
+    "shape", [(8191,), (8193,), (65537,), (70, 1001), (9, 8193), (25000, 3), (3, 40, 601)]
+)
+def test_large_tiles_cover_each_element_once(dtype: str, shape: tuple[int, ...]) -> None:
+    values = drawn(dtype, shape)
+    for function in [
+        lambda xp, x: -x,
+        lambda xp, x: x[..., ::2],
+        lambda xp, x: x[::-1][[2, 0, 0, 1]],
+        lambda xp, x: xp.broadcast_to(x[0], shape),
+        lambda xp, x: xp.broadcast_to(x[..., :1], shape),
+        lambda xp, x: xp.full_like(x, 3) + 1,
+        lambda xp, x: xp.concatenate([x + 1, x[..., 1:]], axis=-1),
+        lambda xp, x: x.real.max(),
+        lambda xp, x: x.real.argmin(),
+        lambda xp, x: x.real.T.argmax(),
+    ]:
+        assert_same(function, values)

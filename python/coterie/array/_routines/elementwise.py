@@ -71,8 +71,8 @@ def asarray(thing: object, dtype: DTypeLike | None = None) -> Array:
 def shape_of(arrays: Sequence[Array]) -> tuple[int, ...]:
     """Return the shape to which arrays are broadcast together."""
     shapes = [array.shape for array in arrays]
-    if len(set(shapes)) == 1:
-        return shapes[0]
+    if len(distinct := set(shapes) - {()}) <= 1:
+        return distinct.pop() if distinct else ()
     try:
         return np.broadcast_shapes(*shapes)
     except ValueError:
@@ -82,9 +82,10 @@ def shape_of(arrays: Sequence[Array]) -> tuple[int, ...]:
 
 def chunks_of(arrays: Sequence[Array], shape: Sequence[int]) -> Chunks:
     """Return the chunks of the result when arrays are broadcast together to `shape`."""
-    first = arrays[0].chunks
-    if len(first) == len(shape) and all(array.chunks == first for array in arrays):
-        return first
+    # A scalar has no say. Most operations have one other operand, or several with the same chunks.
+    own = [array.chunks for array in arrays if array.chunks] or [()]
+    if len(own[0]) == len(shape) and own.count(own[0]) == len(own):
+        return own[0]
     chunks = []
     for axis, length in enumerate(shape, -len(shape)):
         candidates = [array.chunks[axis] for array in arrays if array.ndim >= -axis]
@@ -226,6 +227,15 @@ def cast(array: Array, dtype: DType) -> ArrayNode | None:
     return None
 
 
+def reinterpreted(array: Array, dtype: DType) -> Array:
+    """View the bytes of each element as another dtype of the same size."""
+    # The engine's cast between times and int64 keeps the bits.
+    are_ticks = {array.dtype.str[1:3], dtype.str[1:3]} in ({"M8", "i8"}, {"m8", "i8"})
+    if are_ticks and array.dtype.isnative and dtype.isnative and (ticks := node(array).cast(dtype.str)):
+        return from_node(ticks, array.chunks, dtype)
+    return mapped(lambda block: block.view(dtype), "view", [array], dtype)
+
+
 def broadcast(array: Array, shape: Sequence[int]) -> Array:
     """Broadcast an array to a shape, with a single chunk."""
     if is_unresolved(array):
@@ -327,7 +337,7 @@ def view(array: Array, dtype: DTypeLike) -> Array:
     if is_unresolved(array):
         return dispatch(_method("view"), array, dtype)
     if dtype.itemsize == array.itemsize:
-        return mapped(lambda block: block.view(dtype), "view", [array], dtype)
+        return reinterpreted(array, dtype)
     length, rest = divmod(array.shape[-1] * array.itemsize, dtype.itemsize) if array.ndim else (0, 1)
     if rest:
         raise ValueError(

@@ -573,6 +573,8 @@ def _extreme(
         if initial is None:
             raise ValueError(message)
         return _filled_like(x, axes, keepdims, initial, x.dtype)
+    if x.dtype.kind in "mM":
+        return _started(combine, _extreme_time(x, name, axes, keepdims, skips_nan), initial)
     fold = f"skip_{name}" if skips_nan and x.dtype.kind == "f" else name
     filled = x if where is None else _filled(x, where, limit_of(x.dtype, sign))
     result = _fold(filled, fold, axes, keepdims, x.dtype, function)
@@ -581,6 +583,15 @@ def _extreme(
         # Raise an error only if the selection turns out to be empty when the array is computed.
         return checked(result, _any(where, axes, keepdims), message)
     return _started(combine, result, initial)
+
+
+def _extreme_time(x: Array, name: str, axes: _Axes, keepdims: bool, skips_nat: bool) -> Array:
+    """Return the minimum or maximum of times, from their ticks."""
+    ticks = elementwise.reinterpreted(x, np.dtype(np.int64))
+    # NaT is the least integer. Where it has to count as the greatest, subtracting 1 makes it wrap around.
+    wraps = (name == "minimum") == skips_nat
+    extreme = _fold(ticks - 1 if wraps else ticks, name, axes, keepdims, np.int64, getattr(np, name[:3]))
+    return elementwise.reinterpreted(extreme + 1 if wraps else extreme, x.dtype)
 
 
 def checked(x: Array, good: Array, message: str) -> Array:

@@ -5,13 +5,14 @@ from __future__ import annotations
 import contextlib
 import functools
 import math
+import operator
 from collections.abc import Sequence
 from typing import Any, Literal, overload
 
 import numpy as np
 
 from coterie.array._core import calls
-from coterie.array._core.base import Array
+from coterie.array._core.base import Array, arrays_in
 from coterie.array._core.memory import from_numpy
 from coterie.array._core.resolver import Resolver, Unresolved
 from coterie.array._core.types import ArrayLike, NDArray
@@ -25,6 +26,9 @@ from coterie.array._runtime import running
 from coterie.array._runtime.dispatch import ignores_dask_masks, like
 
 __all__ = ["digitize", "isin", "searchsorted", "union1d", "unique"]
+
+# Up to this many values, `isin` compares each element with all of them.
+_FEW_TESTS = 8
 
 
 @overload
@@ -197,6 +201,11 @@ def isin(
     """
     element = asarray(element)
     tests = asarray(test_elements)
+    are_real = element.dtype.kind in "biuf" and tests.dtype.kind in "biuf"
+    if are_real and kind is None and 0 < tests.size <= _FEW_TESTS and not arrays_in(test_elements):
+        # NumPy compares with each of a few values, too. Here the comparisons become part of the surrounding pass.
+        found = functools.reduce(operator.or_, (element == value for value in tests.ravel()))
+        return ~found if invert else found
     find = functools.partial(np.isin, assume_unique=assume_unique, invert=invert, kind=kind)
     letters = [range(element.ndim), [None] * tests.ndim]
     return calls.in_pieces(find, "isin", [element, tests], letters, range(element.ndim), element.chunks, bool)
