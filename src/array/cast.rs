@@ -47,6 +47,10 @@ pub(super) fn find(from: DType, to: DType) -> Option<Kernel> {
         };
     }
     match (from, to) {
+        // Times are opaque to the engine, but count ticks in 64 bits. Opaque elements need not be aligned.
+        (DType::Opaque(8), DType::I64) | (DType::I64, DType::Opaque(8)) => {
+            Some(unary(|bytes: [u8; 8]| bytes))
+        }
         (_, Bool) => without_sign!(from, A, unary(|x: A| x != (0 as A))),
         (Bool, _) => without_sign!(to, T, unary(|x: u8| u8::from(x != 0) as T)),
         (F32 | F64, _) => floats!(from, A, {

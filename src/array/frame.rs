@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::iter::repeat;
 use std::ops::Range;
 use std::{mem, slice};
 
@@ -52,6 +53,12 @@ impl Tile {
         Some(to.wrapping_add(offset * size))
     }
 
+    /// Returns the distance in bytes from the index `origin` to the tile, in a box with these strides.
+    fn offset(&self, origin: impl Iterator<Item = usize>, steps: &[isize]) -> isize {
+        let axes = self.start.iter().zip(origin).zip(steps);
+        axes.map(|((at, origin), step)| (at - origin) as isize * step).sum()
+    }
+
     /// Copies the tile to its position in a larger box. `from` points to the tile's elements in C order. The box's
     /// first element has the index `origin` and the address `to`. `steps` holds the box's strides.
     ///
@@ -65,8 +72,7 @@ impl Tile {
         steps: &[isize],
         size: usize,
     ) {
-        let axes = self.start.iter().zip(origin).zip(steps);
-        let offset = axes.map(|((at, origin), step)| (at - origin) as isize * step).sum();
+        let offset = self.offset(origin, steps);
         // SAFETY: as the caller promises.
         unsafe {
             copy(from, &dense_steps(&self.lengths, size), to.offset(offset), steps, &self.lengths, size);
@@ -165,7 +171,7 @@ impl<'a> TileProgram<'a> {
             buffers,
             values,
             loaded: program.leaves.iter().map(|leaf| leaf.repeats_rows().then(Default::default)).collect(),
-            lookahead: Lookahead::new(program.leaves.len()),
+            lookahead: Lookahead::new(program.leaves.len(), program.loops()),
             column: Tile { start: vec![0; program.within.len()], lengths: vec![1; program.within.len()] },
             parts: program.leaves.iter().map(|_| BTreeMap::new()).collect(),
             spread: program.results.iter().map(|_| None).collect(),
@@ -334,8 +340,7 @@ impl<'a> TileProgram<'a> {
         match source {
             LeafSource::Memory(memory) => {
                 if let Some((last_offset, last_lengths)) = &mut self.loaded[leaf] {
-                    let offset =
-                        tile.start.iter().zip(&address.steps).map(|(at, step)| *at as isize * step).sum();
+                    let offset = tile.offset(repeat(0), &address.steps);
                     if *last_offset == offset && *last_lengths == tile.lengths {
                         return self.values[value];
                     }
@@ -366,27 +371,48 @@ impl<'a> TileProgram<'a> {
             }
             LeafSource::Parts(parts, index) => {
                 let range = |axis: usize| tile.start[axis]..tile.start[axis] + tile.lengths[axis];
-                // The parts are copied in order, so that the last part wins where parts overlap.
+                // The parts are written in order, so that the last part wins where parts overlap.
                 for number in index.candidates(range) {
-                    let Some(inner) = met(&parts[number].within, tile) else { continue };
-                    let frames = &mut self.parts[leaf];
-                    if !frames.contains_key(&number) && frames.len() >= PARTS_KEPT {
-                        frames.clear();
-                    }
-                    let new = || {
-                        Self::with_capacity(&parts[number], self.capacity)
-                            .expect("no memory for the buffers of a tile")
-                    };
-                    let frame = frames.entry(number).or_insert_with(new);
-                    frame.run(&inner, None, sites);
-                    let elements = frame.result(0, inner.count());
-                    let outer = dense_steps(&tile.lengths, size);
-                    // SAFETY: the box lies in the tile, whose buffer has room for it.
-                    unsafe { inner.copy(elements, to, tile.start.iter().copied(), &outer, size) }
+                    self.write_part(leaf, number, &parts[number], tile, to, sites);
                 }
             }
         }
         Operand { start: to, is_scalar: false }
+    }
+
+    /// Writes the elements that one part of an assembled array has in a tile. `to` has room for the whole tile.
+    fn write_part(
+        &mut self,
+        leaf: usize,
+        number: usize,
+        part: &'a Program,
+        tile: &Tile,
+        to: *mut u8,
+        sites: &SiteResults,
+    ) {
+        let Some(inner) = met(&part.within, tile) else { return };
+        let size = part.sizes[part.results[0]];
+        let origin = || tile.start.iter().copied();
+        let steps = dense_steps(&tile.lengths, size);
+        if let Some((memory, address)) = part.only_read() {
+            let from = memory.start.wrapping_offset(address.base + inner.offset(repeat(0), &address.steps));
+            let to = to.wrapping_offset(inner.offset(origin(), &steps));
+            // SAFETY: `Compiler` has bounds-checked the reads, and the box lies in the tile.
+            return unsafe { copy(from, &address.steps, to, &steps, &inner.lengths, size) };
+        }
+        let frames = &mut self.parts[leaf];
+        if !frames.contains_key(&number) && frames.len() >= PARTS_KEPT {
+            frames.clear();
+        }
+        let new = || Self::with_capacity(part, self.capacity).expect("no memory for the buffers of a tile");
+        let frame = frames.entry(number).or_insert_with(new);
+        let direct = inner.dense_address(to, origin(), &tile.lengths, size);
+        frame.run(&inner, direct, sites);
+        let elements = frame.result(0, inner.count());
+        if direct != Some(elements.cast_mut()) {
+            // SAFETY: the box lies in the tile.
+            unsafe { inner.copy(elements, to, origin(), &steps, size) }
+        }
     }
 }
 
@@ -540,7 +566,10 @@ fn read(start: *const u8, address: &Address, size: usize, tile: &Tile, target: *
         }
         dense *= length as isize;
         first += tile.start[dim] as isize * step;
-        has_table |= address.tables[dim].is_some();
+        match &address.tables[dim] {
+            Some(table) if length == 1 => first += table[tile.start[dim]],
+            table => has_table |= table.is_some(),
+        }
     }
     if has_table {
         gather(start, address, size, tile, target);

@@ -11,9 +11,11 @@ use super::kernel::prefetch;
 const BURST: usize = 1024;
 /// With more inputs than this, as in a stencil, most steps read memory anyway.
 const INPUTS: usize = 2;
+/// With fewer loops than this, the memory hardly idles, and a prefetch only disturbs that of the CPU.
+const LOOPS: usize = 4;
 
 pub(super) struct Lookahead {
-    /// For each input, the address of its last tile.
+    /// For each input, the address of its last tile. It is empty if nothing is prefetched.
     last: Vec<*const u8>,
     /// The ranges that remain to be prefetched, as a start and a size in bytes.
     wanted: Vec<(*const u8, usize)>,
@@ -22,7 +24,8 @@ pub(super) struct Lookahead {
 }
 
 impl Lookahead {
-    pub(super) fn new(inputs: usize) -> Self {
+    pub(super) fn new(inputs: usize, loops: usize) -> Self {
+        let inputs = if loops < LOOPS { 0 } else { inputs };
         Self { last: vec![std::ptr::null(); inputs], wanted: Vec::new(), inputs: 0 }
     }
 
@@ -33,8 +36,9 @@ impl Lookahead {
 
     /// Notes that an input's tile is read in place. The next one is expected at the same distance as the last.
     pub(super) fn note_read(&mut self, input: usize, start: *const u8, bytes: usize) {
-        let distance = start.addr().wrapping_sub(self.last[input].addr());
-        self.last[input] = start;
+        let Some(last) = self.last.get_mut(input) else { return };
+        let distance = start.addr().wrapping_sub(last.addr());
+        *last = start;
         // The CPU itself reads far enough ahead for a small tile.
         if distance != 0 && bytes > BURST {
             self.inputs += 1;

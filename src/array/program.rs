@@ -50,6 +50,12 @@ impl Leaf {
         self.strided_memory().is_some() && outer == inner * length as isize
     }
 
+    /// Whether the leaf is in memory, where a box of this shape has no gaps between its elements of `size` bytes.
+    fn is_contiguous(&self, shape: &[usize], size: usize) -> bool {
+        let mut axes = dense_steps(shape, size).into_iter().zip(&self.address.steps).zip(shape);
+        self.strided_memory().is_some() && axes.all(|((dense, step), length)| *length == 1 || dense == *step)
+    }
+
     /// Whether the leaf is a single element in memory, repeated over the whole box.
     pub(super) fn is_constant(&self) -> bool {
         self.strided_memory().is_some() && self.address.steps.iter().all(|step| *step == 0)
@@ -184,6 +190,31 @@ impl Program {
         self.capacity = usual.min(most).max(TILE).max(self.whole_row.unwrap_or(0));
     }
 
+    /// Returns the number of steps that compute elements.
+    pub(super) fn loops(&self) -> usize {
+        self.steps.iter().filter(|step| matches!(step, Step::Apply { .. } | Step::Rows { .. })).count()
+    }
+
+    /// Enlarges the tiles of a program whose result goes to memory, if no value has to stay in the cache meanwhile:
+    /// the program only copies, or has a single loop over contiguous arrays.
+    pub(super) fn enlarge_tiles(&mut self) {
+        let is_direct = |step: &Step| match step {
+            Step::Load { leaf, .. } if self.steps.len() == 1 => {
+                matches!(self.leaves[*leaf].source, LeafSource::Memory(_) | LeafSource::Site(_))
+            }
+            Step::Load { leaf, value } => {
+                let leaf = &self.leaves[*leaf];
+                leaf.is_constant() || leaf.is_contiguous(&lengths(&self.within), self.sizes[*value])
+            }
+            Step::Apply { .. } => true,
+            Step::Shift { .. } | Step::Rows { .. } => false,
+        };
+        let has_room = self.sizes.iter().all(|size| *size <= 16);
+        if self.loops() <= 1 && self.across.is_none() && has_room && self.steps.iter().all(is_direct) {
+            self.capacity = (DIRECT * TILE * self.density()).min(count(&self.within)).max(self.capacity);
+        }
+    }
+
     /// Returns the shape of the tiles for a box: long rows, or squares if an input is transposed.
     pub(super) fn tile(&self, within: &Bounds) -> Vec<usize> {
         let shape = lengths(within);
@@ -212,12 +243,17 @@ impl Program {
         tile
     }
 
+    /// Returns the memory that the program reads without an index table, if it does nothing else.
+    pub(super) fn only_read(&self) -> Option<(&ElementMemory, &Address)> {
+        let [Step::Load { leaf, .. }] = self.steps[..] else { return None };
+        let leaf = &self.leaves[leaf];
+        Some((leaf.strided_memory()?, &leaf.address))
+    }
+
     /// Whether the program only reads an array, in which tiles of this shape are contiguous. They need no buffer.
     pub(super) fn reads_in_place(&self, tile: &[usize]) -> bool {
         let [Step::Load { leaf, value }] = self.steps[..] else { return false };
-        let leaf = &self.leaves[leaf];
-        let mut axes = dense_steps(tile, self.sizes[value]).into_iter().zip(&leaf.address.steps).zip(tile);
-        leaf.strided_memory().is_some() && axes.all(|((dense, step), length)| *length == 1 || dense == *step)
+        self.leaves[leaf].is_contiguous(tile, self.sizes[value])
     }
 
     /// Returns the indices of the call sites whose results the program reads.
@@ -331,6 +367,8 @@ pub(super) type ChunkedArrays = BTreeMap<usize, Arc<ChunkedArray>>;
 pub(super) const TILE: usize = 1024;
 /// A tile that transposes is this much larger. It needs long runs in two directions, and so uses the L2 cache.
 const TRANSPOSED: usize = 8;
+/// A tile that goes straight from memory to memory is this much larger, which saves calls.
+const DIRECT: usize = 8;
 
 /// The maximum offset between values that [`super::shifts`] computes together, in elements.
 pub(super) const NEAR: isize = 16;

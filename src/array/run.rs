@@ -203,11 +203,14 @@ struct ThreadBuffers<'a> {
 
 impl Batch {
     fn new(
-        passes: Vec<Pass>,
+        mut passes: Vec<Pass>,
         tasks: Vec<(usize, usize)>,
         cache: &Arc<ChunkCache>,
         backlog: Arc<Unmerged>,
     ) -> Self {
+        for pass in passes.iter_mut().filter(|pass| matches!(pass.sinks[..], [Sink::Write(_)])) {
+            pass.piece.programs.iter_mut().for_each(Program::enlarge_tiles);
+        }
         let (next, stopped, failed) = Default::default();
         Self { passes, tasks, cache: Arc::clone(cache), backlog, next, stopped, failed }
     }

@@ -156,7 +156,8 @@ impl Sink {
         let dim = if is_long_row { last } else { (0..last).rfind(|dim| tile[*dim] < region[*dim].len())? };
         let mut larger = tile.to_vec();
         larger[dim] = (FACTOR * tile[dim]).min(region[dim].len());
-        (is_long_row || folding.completes(tile, region, shape)).then_some(larger)
+        let has_any_order = folding.fold.is_exact() && !folding.reduced.contains(&false);
+        (is_long_row || has_any_order || folding.completes(tile, region, shape)).then_some(larger)
     }
 
     pub(super) fn take(&self, elements: *const u8, tile: &Tile, size: usize, state: &mut SinkState<'_>) {
