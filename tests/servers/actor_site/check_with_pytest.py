@@ -70,3 +70,21 @@ def test_rows_that_are_not_committed_are_copied_or_refused():
 def test_without_a_database(world):
     world.start(time.sleep, 1)
     world.run()
+
+
+def test_a_mail_that_only_the_first_run_sends_fails_the_test():
+    reminded = set()
+
+    def remind():
+        if not reminded:
+            reminded.add("order")
+            mail.send_mail("Reminder", "", None, ["customer@example.com"])
+
+    @actors(seeds=1, faults=[])
+    def test(world):
+        mail.send_mail("Welcome", "", None, ["customer@example.com"])
+        world.start(remind)
+        world.run()
+
+    with pytest.raises(coterie.ConfigError, match="only the first has sent the mail number 2"):
+        test()

@@ -320,6 +320,7 @@ class Runner(contextlib.ExitStack):
         if world.actors and not simulation.steps:
             world.run()
         simulation.scheduler.check(simulation.scheduler.main)
+        outcomes.mails = self._resets.count_mails()
         if (assertion := outcomes.unread_assertion()) is not None:
             assertion.add_note(
                 "A failed assertion in a task fails the test, unless a later try succeeds or the test reads that "

@@ -110,14 +110,18 @@ def _actor(name: str) -> str:
 
 
 def _effects_of(run: Run) -> dict[tuple[Site | None, str], None]:
-    """Return the lines at which the actors have used the cluster or written to a database, except in imports."""
-    return {
+    """Return the lines at which the actors have used the cluster or written to a database, except in imports.
+
+    Django's mails have no line, so they are numbered.
+    """
+    effects: dict[tuple[Site | None, str], None] = {
         (event.site, "request" if event.kind == "request" else "SQL statement"): None
         for event in run.simulation.events
         if event.site not in run.simulation.import_sites
         if (event.kind == "request" and event.site and not (event.is_internal and event.text in _OPENING))
         or (event.kind == "sql" and is_write(event.text))
     }
+    return effects | {(None, f"mail number {it + 1}"): None for it in range(run.simulation.outcomes.mails)}
 
 
 def difference(first: Run, second: Run) -> str:

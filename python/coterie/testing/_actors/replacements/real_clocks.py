@@ -24,8 +24,22 @@ _SQL_TOKEN = re.compile(
     """,
     re.IGNORECASE | re.VERBOSE,
 )
-_AFTER_WHERE = frozenset(
-    {";", "ORDER", "GROUP", "RETURNING", "UNION", "INTERSECT", "EXCEPT", "CONFLICT", "DO"}
+_CONDITIONS = frozenset({"WHERE", "HAVING", "ON"})
+_CLAUSES = frozenset(
+    {
+        "WHERE",
+        "HAVING",
+        "JOIN",
+        ";",
+        "ORDER",
+        "GROUP",
+        "RETURNING",
+        "UNION",
+        "INTERSECT",
+        "EXCEPT",
+        "CONFLICT",
+        "DO",
+    }
 )
 _SQLITE_PLACEHOLDER = re.compile(r"\?\d*|(?<![:\w]):\w+")
 
@@ -36,28 +50,28 @@ def note_statement(sql: str, parameters: object) -> None:
     # SQLAlchemy sends the argument of `func.datetime("now")` as a parameter.
     if isinstance(values, (list, tuple)) and any(type(it) is str and it == "now" for it in values):
         sql = _SQLITE_PLACEHOLDER.sub("'now'", sql)
-    if _has_clock_in_where(sql):
+    if _has_clock_in_condition(sql):
         _note(
             inspect.currentframe(),
-            "reads the database's real clock in a WHERE clause, so no pause or sleep makes a row expire: "
+            "reads the database's real clock in a condition, so no pause or sleep makes a row expire: "
             "pass the time from Python as a parameter",
         )
 
 
 @functools.lru_cache(maxsize=256)
-def _has_clock_in_where(sql: str) -> bool:
-    # Whether the statement, and each open parenthesis, is within a WHERE clause.
-    levels = [False]
+def _has_clock_in_condition(sql: str) -> bool:
+    # The clause that the statement, and each open parenthesis, has reached.
+    levels = [""]
     for token in _SQL_TOKEN.finditer(sql):
         word = token[0].upper()
-        if token["clock"] and any(levels):
+        if token["clock"] and not _CONDITIONS.isdisjoint(levels):
             return True
         if word == "(":
-            levels.append(False)
+            levels.append("")
         elif word == ")" and len(levels) > 1:
             levels.pop()
-        elif word == "WHERE" or word in _AFTER_WHERE:
-            levels[-1] = word == "WHERE"
+        elif word in _CLAUSES or (word == "ON" and levels[-1] == "JOIN"):
+            levels[-1] = word
     return False
 
 

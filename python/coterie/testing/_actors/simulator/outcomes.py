@@ -41,6 +41,8 @@ class Outcomes:
     has_begun: dict[str, bool] = field(default_factory=dict)
     #: The actors that have used a database connection which was opened outside the actors.
     sharers: set[str] = field(default_factory=set)
+    #: How many mails Django has sent.
+    mails: int = 0
     returned: set[str] = field(default_factory=set)
     #: The actors that have exited with an error although no fault had struck, each with that error.
     exits: dict[str, str] = field(default_factory=dict)

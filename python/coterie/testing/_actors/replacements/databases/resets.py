@@ -110,6 +110,12 @@ class Resets(contextlib.ExitStack):
             table.clear()
             table.update(self._caches.get(key, {}))
 
+    def count_mails(self) -> int:
+        """Return how many mails the present run has added to Django's outbox."""
+        if self._outbox is None:
+            return 0
+        return len(sys.modules["django.core.mail"].outbox) - len(self._outbox)
+
     def add_django(self) -> None:
         """Add Django's outbox for tests, and its test databases if the test may use them."""
         # Django creates this attribute when it sets up its environment for tests.
