@@ -9,11 +9,12 @@ use std::sync::Arc;
 use std::{mem, slice};
 
 use super::boxes::{BoxIndex, Cuts, Region, box_count, region, whole};
+use super::dots::{Summed, TERM};
 use super::dtype::DType;
 use super::expression::{Expression, FinishedResults, Op, memory_of};
 use super::fold::Fold;
 use super::kernel::Fusible;
-use super::memory::strides;
+use super::memory::{ElementMemory, strides};
 use super::program::{
     CallSite, ChunkedArray, ChunkedArrays, Leaf, LeafSource, Program, ProgramPiece, RowOperation, SiteInputs,
     Step,
@@ -32,15 +33,18 @@ const PART: usize = 1 << 12;
 pub(super) const PARTS: usize = 256;
 
 impl ProgramPiece {
+    /// Compiles expressions of one shape. Those whose index is in `summed` are terms, which are summed within each tile.
     pub(super) fn new(
         expressions: &[Expression],
+        summed: &BTreeMap<usize, Summed>,
         done: &FinishedResults,
         arrays: &mut ChunkedArrays,
     ) -> Compiled<Self> {
         let shape = &expressions[0].shape;
         let mut compiler = Compiler::new(shape, done, arrays);
         let compile = |compiler: &mut Compiler<'_>, within: Region| {
-            let mut program = compiler.program(within, expressions, &identity(shape.len()))?;
+            let mut program =
+                compiler.summing_program(within, expressions, summed, &identity(shape.len()))?;
             // `shifts::join` must run before `finish`, because `shifts::join` cannot handle fused steps.
             shifts::join(&mut program);
             Ok(program.finish())
@@ -142,10 +146,27 @@ impl<'a> Compiler<'a> {
     /// Compiles `nodes` to a separate program for the box `within`. `axes` maps indices in the box to indices
     /// in the nodes. The caller must call [`Program::finish`].
     fn program(&mut self, within: Region, nodes: &[Expression], axes: &[Axis]) -> Compiled<Program> {
+        self.summing_program(within, nodes, &BTreeMap::new(), axes)
+    }
+
+    fn summing_program(
+        &mut self,
+        within: Region,
+        nodes: &[Expression],
+        summed: &BTreeMap<usize, Summed>,
+        axes: &[Axis],
+    ) -> Compiled<Program> {
         // Programs can be nested, so save the enclosing program while this one is compiled.
-        let enclosing = mem::replace(&mut self.program, Program { within, ..Program::default() });
+        let enclosing =
+            mem::replace(&mut self.program, Program { within, summed: summed.clone(), ..Program::default() });
         let known = mem::take(&mut self.known);
-        self.program.results = self.values(nodes, axes)?;
+        for (result, node) in nodes.iter().enumerate() {
+            let value = match summed.get(&result) {
+                Some(summed) => self.dots(*summed, node, axes)?,
+                None => self.value(node, axes)?,
+            };
+            self.program.results.push(value);
+        }
         self.known = known;
         Ok(mem::replace(&mut self.program, enclosing))
     }
@@ -178,7 +199,7 @@ impl<'a> Compiler<'a> {
                         _ if node.dtype != DType::F64 => None,
                         "sin" => Some(Fusible::Sine),
                         "cos" => Some(Fusible::Cosine),
-                        "multiply" => Some(Fusible::Product),
+                        "multiply" | TERM => Some(Fusible::Product),
                         "add" => Some(Fusible::Sum),
                         "subtract" => Some(Fusible::Difference),
                         _ => None,
@@ -214,22 +235,58 @@ impl<'a> Compiler<'a> {
 
     fn rows(&mut self, operation: RowOperation, node: &Expression, axes: &[Axis]) -> Compiled<usize> {
         assert!(node.shape == self.shape && axes == identity(axes.len()), "rows are read through a view");
+        self.program.whole_row = node.shape.last().copied();
+        if matches!(node.op, Op::RowFold(Fold::Sum)) && node.inputs[0].is_pending_term(self.done) {
+            return self.dots(Summed::Rows, &node.inputs[0], axes);
+        }
         let of = self.value(&node.inputs[0], axes)?;
         let value = self.numbered(node.dtype.size());
         self.program.steps.push(Step::Rows { operation, of, value });
-        self.program.whole_row = node.shape.last().copied();
         Ok(value)
+    }
+
+    fn dots(&mut self, summed: Summed, term: &Expression, axes: &[Axis]) -> Compiled<usize> {
+        let vector = self.repeated_row(&term.inputs[1], axes);
+        let inputs = self.values(&term.inputs[..2 - usize::from(vector.is_some())], axes)?;
+        let value = self.numbered(DType::F64.size());
+        self.program.steps.push(Step::Dots { summed, inputs, vector, value });
+        Ok(value)
+    }
+
+    /// Returns the memory of the row that `node` repeats, if it is one contiguous row that covers the box.
+    fn repeated_row(&self, node: &Expression, axes: &[Axis]) -> Option<ElementMemory> {
+        let Some(memory) = memory_of(node, self.done) else {
+            let Op::View(inner) = &node.op else { return None };
+            return self.repeated_row(&node.inputs[0], &compose(inner, axes, self.shape));
+        };
+        let size = node.dtype.size();
+        let address = Address::new(axes, &memory.strides, self.shape.len());
+        let (step, outer) = address.steps.split_last()?;
+        let is_row = *step == size as isize
+            && outer.iter().all(|step| *step == 0)
+            && address.tables.iter().all(Option::is_none)
+            && address.fits(&self.program.within, &memory, size);
+        is_row.then(|| memory.with(memory.start.wrapping_offset(address.base), vec![*step]))
     }
 
     fn nested(&mut self, fold: Fold, node: &Expression, axes: &[Axis]) -> Compiled<usize> {
         assert!(node.shape == self.shape && axes == identity(axes.len()), "rows are read through a view");
         let input = &node.inputs[0];
         let mut compiler = Compiler::new(&input.shape, self.done, self.arrays);
-        let mut program =
-            compiler.program(whole(&input.shape), &node.inputs, &identity(input.shape.len()))?;
+        let is_dot = fold == Fold::Sum && input.is_pending_term(self.done);
+        let summed = is_dot.then_some((0, Summed::Rows)).into_iter().collect();
+        let mut program = compiler.summing_program(
+            whole(&input.shape),
+            &node.inputs,
+            &summed,
+            &identity(input.shape.len()),
+        )?;
         assert!(compiler.sites.is_empty(), "nested rows call a function");
         program.whole_row = input.shape.last().copied();
-        let source = LeafSource::Nested(Box::new(program.finish()), fold.known_loops(input.dtype));
+        let source = LeafSource::Nested(
+            Box::new(program.finish()),
+            fold.known_loops(if is_dot { DType::F64 } else { input.dtype }),
+        );
         Ok(self.leaf(source, Address::default(), node.dtype.size()))
     }
 
@@ -306,7 +363,7 @@ impl<'a> Compiler<'a> {
     fn chunked(&mut self, node: &Expression) -> Compiled<Arc<ChunkedArray>> {
         let address = Arc::as_ptr(node).addr();
         if !self.arrays.contains_key(&address) {
-            let compile = |input| ProgramPiece::new(input, self.done, self.arrays);
+            let compile = |input| ProgramPiece::new(input, &BTreeMap::new(), self.done, self.arrays);
             let inputs = node.inputs.chunks(1).map(compile).collect::<Compiled<_>>()?;
             self.arrays.insert(address, Arc::new(ChunkedArray { node: Arc::clone(node), inputs }));
         }

@@ -10,6 +10,7 @@ use std::{mem, slice};
 use coterie_core::base::random::Random;
 
 use super::boxes::{Bounds, Region, lengths};
+use super::dots::TERM;
 use super::dtype::DType;
 use super::error::{ComputeError, FunctionFailure, Result};
 use super::fold::Fold;
@@ -194,6 +195,16 @@ impl ExpressionNode {
         self.size() * self.dtype.size()
     }
 
+    /// Whether the elements are products that a sum need not store: see [`super::dots`].
+    pub(super) fn is_term(&self) -> bool {
+        matches!(&self.op, Op::Map(name, _) if &**name == TERM) && self.dtype.kind() == 'f'
+    }
+
+    /// Like `is_term`, but false once the products are stored, because their factors may then have been freed.
+    pub(super) fn is_pending_term(&self, done: &FinishedResults) -> bool {
+        self.is_term() && !done.contains_key(&std::ptr::from_ref(self))
+    }
+
     /// Returns the operation of a node that is known to call a function.
     pub(super) fn as_call(&self) -> &Call {
         let Op::Call(call) = &self.op else { unreachable!("the node calls no function") };
@@ -238,7 +249,8 @@ impl ExpressionNode {
     /// Applies the elementwise operation that NumPy calls `name` to inputs of one type. Returns `None` if the
     /// engine has no loop for it.
     pub fn map(name: &str, inputs: &[Expression], shape: &[usize]) -> Option<Expression> {
-        let (kernel, dtype) = kernel::find(name, inputs.first()?.dtype)?;
+        let (kernel, dtype) =
+            kernel::find(if name == TERM { "multiply" } else { name }, inputs.first()?.dtype)?;
         Some(Self::apply(name, ElementLoop::Own(kernel), dtype, inputs, shape))
     }
 

@@ -11,10 +11,11 @@ use coterie_core::base::random::Random;
 use smallvec::{SmallVec, smallvec};
 
 use super::boxes::{Bounds, whole};
+use super::dots::{Factors, Summed};
 use super::fold::ReductionLoops;
 use super::kernel::Operand;
 use super::lookahead::Lookahead;
-use super::memory::{Buffer, dense_steps};
+use super::memory::{Buffer, ElementMemory, dense_steps};
 use super::program::{Leaf, LeafSource, MORE, Program, RowOperation, SiteResults, Step};
 use super::random::Distribution;
 use super::strided::{copy, copy_row, repeat_along_rows};
@@ -30,6 +31,13 @@ pub(super) struct Tile {
 impl Tile {
     pub(super) fn count(&self) -> usize {
         self.lengths.iter().product()
+    }
+
+    /// Returns the box of the sums along an axis of the tile.
+    pub(super) fn summed(&self, summed: Summed) -> Self {
+        let mut lengths = self.lengths.clone();
+        lengths[summed.axis(self.lengths.len())] = 1;
+        Self { start: self.start.clone(), lengths }
     }
 
     /// Returns the tile's address in a larger box in C order, if it is contiguous there. The box's first element has
@@ -205,6 +213,9 @@ impl<'a> TileProgram<'a> {
                     self.values[*value] = self.on_rows(operation, *of, table, *value, direct);
                     self.lookahead.advance();
                 }
+                Step::Dots { summed, inputs, vector, value } => {
+                    self.values[*value] = self.dots(*summed, inputs, vector.as_ref(), *value, tile);
+                }
                 Step::Shift { of, by, value } => {
                     let Operand { start, is_scalar } = self.values[*of];
                     let start = if is_scalar { start } else { start.wrapping_add(by * program.sizes[*of]) };
@@ -272,6 +283,40 @@ impl<'a> TileProgram<'a> {
         Operand::array(target)
     }
 
+    /// Computes the `value` of a [`Step::Dots`].
+    fn dots(
+        &self,
+        summed: Summed,
+        inputs: &[usize],
+        vector: Option<&ElementMemory>,
+        value: usize,
+        tile: &Tile,
+    ) -> Operand {
+        let size = self.program.sizes[inputs[0]];
+        let last = tile.lengths.len() - 1;
+        let whole = |of: usize| match self.values[of] {
+            Operand { start, is_scalar: true } => spread(start, self.own(of), size, tile.count()),
+            Operand { start, .. } => start,
+        };
+        let other = inputs[inputs.len() - 1];
+        let (second, row_step, is_column) = match (vector, summed, self.values[other]) {
+            (Some(vector), ..) => (vector.start.wrapping_add(tile.start[last] * size), 0, false),
+            (None, Summed::Columns, Operand { start, is_scalar })
+                if is_scalar || self.program.is_column[other] =>
+            {
+                (start, usize::from(!is_scalar), true)
+            }
+            (None, ..) => (whole(other), tile.lengths[last], false),
+        };
+        let starts = [whole(inputs[0]), second];
+        let factors = Factors { starts, size, lengths: &tile.lengths, summed, row_step, is_column };
+        // SAFETY: `Compiler` has bounds-checked the vector, earlier steps have written the inputs, and the value's own
+        // buffer has a word for each element of a tile.
+        unsafe { factors.write_sums(self.own(value)) };
+        let is_scalar = self.program.is_column[value] && self.column.count() == 1;
+        Operand { start: self.own(value), is_scalar }
+    }
+
     /// Computes a row for each element of the enclosing program's tile, and writes their reductions to `to`.
     fn reduce_rows(&mut self, outer: &Tile, loops: &ReductionLoops, mut to: *mut u8) {
         let program = self.program;
@@ -284,7 +329,7 @@ impl<'a> TileProgram<'a> {
         let Ok(()) = each_tile::<Infallible>(&region, &program.tile(&region), |tile| {
             self.run(tile, None, &sites);
             let rows = self.column.count();
-            let length = tile.lengths[outer.lengths.len()];
+            let length = if program.summed.is_empty() { tile.lengths[outer.lengths.len()] } else { 1 };
             let table = Table { start: self.result(0, rows * length), size, rows, length };
             // SAFETY: the tiles have whole rows in C order, and `to` has a word for each.
             unsafe { table.write_results(loops, to) };

@@ -59,6 +59,7 @@
 //!   cpu          chooses among the versions of a loop
 //!   table        reduces the rows or columns of a tile; short rows are transposed for `columns`
 //!   accumulate   the loops that update cells, with `lanes` for sums and `extremes` for minima and maxima
+//!   dots         sums of products along the rows or columns of a tile
 //!   lookahead    prefetches the next tile
 //!   cast  math   the loops that convert types; sines, logarithms and the like without branches
 //!   ufunc        NumPy's own loops, for all other elementwise operations
@@ -101,6 +102,7 @@ mod compile;
 mod correlate;
 #[cfg(target_arch = "x86_64")]
 mod cpu;
+mod dots;
 mod dtype;
 mod error;
 mod expression;

@@ -5,8 +5,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
+use super::dots::Summed;
 use super::kernel::{self, Fusible};
-use super::program::{Program, RowOperation, Step, TILE};
+use super::program::{DOTS_ROW, Program, RowOperation, Step, TILE};
 use super::ufunc::ElementLoop;
 
 impl Program {
@@ -39,11 +40,15 @@ impl Program {
                     is_computed |= inputs.iter().any(|input| !is_constant[input]);
                     is_constant.insert(outputs[0], !is_computed);
                 }
+                Step::Dots { summed: Summed::Columns, inputs, .. } => {
+                    is_computed |= inputs[1..].iter().any(|input| is_constant.contains_key(input));
+                }
                 Step::Shift { .. } => return false,
                 _ => {}
             }
         }
-        is_computed && self.within.last().is_some_and(|row| (2..=TILE / 2).contains(&row.len()))
+        let longest = if self.has_dots() { DOTS_ROW } else { TILE / 2 };
+        is_computed && self.within.last().is_some_and(|row| (2..=longest).contains(&row.len()))
     }
 
     /// Finds the values that are computed only once for each row, and repeats them where a step needs whole rows.
@@ -68,6 +73,13 @@ impl Program {
                 Step::Rows { operation, of, .. } => {
                     *of = self.with_whole_rows(*of, &mut repeated);
                     matches!(operation, RowOperation::Reduce(_))
+                }
+                Step::Dots { summed, inputs, value, .. } => {
+                    for input in inputs.iter_mut().take(if *summed == Summed::Rows { 2 } else { 1 }) {
+                        *input = self.with_whole_rows(*input, &mut repeated);
+                    }
+                    // A sink takes the sums as they are.
+                    !self.summed.keys().any(|result| self.results[*result] == *value)
                 }
                 Step::Shift { .. } => false,
             };
@@ -99,7 +111,7 @@ impl Program {
         let mut last = vec![0; self.sizes.len()];
         for (at, step) in self.steps.iter().enumerate() {
             match step {
-                Step::Apply { .. } | Step::Rows { .. } => {
+                Step::Apply { .. } | Step::Rows { .. } | Step::Dots { .. } => {
                     step.inputs().iter().for_each(|value| last[owners[*value]] = at);
                 }
                 Step::Shift { of, value, .. } => owners[*value] = owners[*of],

@@ -239,6 +239,12 @@ fn keep_repeated_nodes(nodes: &mut [Node], room: usize, may_add_blocks: bool) {
                 input.joined_axes = 0;
             }
         }
+        if expression.is_term()
+            && let Some(vector) = broadcast_row(nodes, nodes[at].inputs[1])
+        {
+            let vector = &mut nodes[vector];
+            vector.is_kept |= !vector.reads_chunks && vector.expression.bytes() <= room;
+        }
         let node = &nodes[at];
         let below = || node.inputs.iter().map(|input| &nodes[*input]).filter(|input| !input.is_kept);
         let reads_chunks = node.has_chunks() || below().any(|input| input.reads_chunks);
@@ -264,6 +270,15 @@ fn keep_repeated_nodes(nodes: &mut [Node], room: usize, may_add_blocks: bool) {
         node.cost = cost;
         node.nesting = nesting + usize::from(wants_blocks);
     }
+}
+
+/// Returns the input of a view that repeats it for several rows. Unless it is kept, it is computed again for each.
+fn broadcast_row(nodes: &[Node], view: usize) -> Option<usize> {
+    let Node { expression, inputs, .. } = &nodes[view];
+    let Op::View(axes) = &expression.op else { return None };
+    let input = &nodes[inputs[0]];
+    let varies = axes.iter().any(|axis| axis.dim().is_some_and(|dim| dim + 1 == expression.shape.len()));
+    (varies && !input.is_memory() && input.expression.size() < expression.size()).then_some(inputs[0])
 }
 
 /// Returns a bit mask of the axes along which `node` is assembled from several parts. `inner` is the combined

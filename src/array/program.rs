@@ -10,6 +10,7 @@ use std::sync::Arc;
 use coterie_core::base::random::Random;
 
 use super::boxes::{Bounds, BoxIndex, Region, count, lengths, offset};
+use super::dots::Summed;
 use super::dtype::DType;
 use super::expression::Expression;
 use super::fold::{Fold, ReductionLoops};
@@ -88,6 +89,9 @@ pub(super) enum Step {
     Shift { of: usize, by: usize, value: usize },
     /// Works on each row of the value `of`.
     Rows { operation: RowOperation, of: usize, value: usize },
+    /// Sums products along an axis of the tile: those of two inputs, or of one input and a contiguous `vector` that
+    /// applies to each of its rows.
+    Dots { summed: Summed, inputs: Vec<usize>, vector: Option<ElementMemory>, value: usize },
 }
 
 pub(super) enum RowOperation {
@@ -104,7 +108,7 @@ impl Step {
     pub(super) fn inputs(&self) -> &[usize] {
         match self {
             Self::Load { .. } => &[],
-            Self::Apply { inputs, .. } => inputs,
+            Self::Apply { inputs, .. } | Self::Dots { inputs, .. } => inputs,
             Self::Shift { of, .. } | Self::Rows { of, .. } => slice::from_ref(of),
         }
     }
@@ -112,9 +116,10 @@ impl Step {
     /// Returns the values that the step writes.
     pub(super) fn outputs(&self) -> &[usize] {
         match self {
-            Self::Load { value, .. } | Self::Shift { value, .. } | Self::Rows { value, .. } => {
-                slice::from_ref(value)
-            }
+            Self::Load { value, .. }
+            | Self::Shift { value, .. }
+            | Self::Rows { value, .. }
+            | Self::Dots { value, .. } => slice::from_ref(value),
             Self::Apply { outputs, .. } => outputs,
         }
     }
@@ -140,6 +145,8 @@ pub(super) struct Program {
     /// For each buffer, the size of an element in bytes.
     pub(super) widths: Vec<usize>,
     pub(super) results: Vec<usize>,
+    /// The results that are sums along an axis of the tile, by their index. They have one element along that axis.
+    pub(super) summed: BTreeMap<usize, Summed>,
     /// The length of a row, if the program reduces or scans rows. Its tiles must then consist of whole rows.
     pub(super) whole_row: Option<usize>,
     /// For each value, whether it has only one element for each row of a tile.
@@ -161,6 +168,10 @@ impl Program {
         });
         let own = 8 / self.sizes.iter().max().map_or(8, |size| size.next_power_of_two().min(8));
         parts.map(Self::density).fold(own, usize::min)
+    }
+
+    pub(super) fn has_dots(&self) -> bool {
+        self.steps.iter().any(|step| matches!(step, Step::Dots { .. }))
     }
 
     /// Returns the axis along which an input is closer in memory than along the rows, if there is such an input.
@@ -188,11 +199,19 @@ impl Program {
             row > TILE / 2 && self.across.is_none() && !self.leaves.iter().all(|leaf| leaf.joins_rows(row));
         let most = if is_single { row } else { count(&self.within) };
         self.capacity = usual.min(most).max(TILE).max(self.whole_row.unwrap_or(0));
+        if self.has_dots() && has_room {
+            // Tasks may divide longer rows, whose parts would have to be copied if a tile had several.
+            let most = if row > DOTS_ROW { DOTS_ROW } else { DOTS };
+            self.capacity = self.capacity.max(count(&self.within).min(most));
+        }
     }
 
     /// Returns the number of steps that compute elements.
     pub(super) fn loops(&self) -> usize {
-        self.steps.iter().filter(|step| matches!(step, Step::Apply { .. } | Step::Rows { .. })).count()
+        self.steps
+            .iter()
+            .filter(|step| matches!(step, Step::Apply { .. } | Step::Rows { .. } | Step::Dots { .. }))
+            .count()
     }
 
     /// Enlarges the tiles of a program whose result goes to memory, if no value has to stay in the cache meanwhile:
@@ -207,7 +226,7 @@ impl Program {
                 leaf.is_constant() || leaf.is_contiguous(&lengths(&self.within), self.sizes[*value])
             }
             Step::Apply { .. } => true,
-            Step::Shift { .. } | Step::Rows { .. } => false,
+            Step::Shift { .. } | Step::Rows { .. } | Step::Dots { .. } => false,
         };
         let has_room = self.sizes.iter().all(|size| *size <= 16);
         if self.loops() <= 1 && self.across.is_none() && has_room && self.steps.iter().all(is_direct) {
@@ -369,6 +388,11 @@ pub(super) const TILE: usize = 1024;
 const TRANSPOSED: usize = 8;
 /// A tile that goes straight from memory to memory is this much larger, which saves calls.
 const DIRECT: usize = 8;
+
+/// The elements in a tile that sums products. It fills few buffers, and the steps on its sums need many rows.
+const DOTS: usize = 8 * TILE;
+/// The longest rows of which such a tile has several.
+pub(super) const DOTS_ROW: usize = DOTS / 2;
 
 /// The maximum offset between values that [`super::shifts`] computes together, in elements.
 pub(super) const NEAR: isize = 16;

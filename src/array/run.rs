@@ -323,6 +323,8 @@ impl Batch {
                 };
                 frame.run(tile, direct, &buffers.results);
                 for (result, (sink, state)) in sinks.iter().zip(&mut states).enumerate() {
+                    let sums = program.summed.get(&result).map(|summed| tile.summed(*summed));
+                    let tile = sums.as_ref().unwrap_or(tile);
                     sink.take(frame.result(result, tile.count()), tile, size(result), state);
                 }
                 Ok::<(), ComputeError>(())

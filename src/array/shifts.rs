@@ -39,7 +39,7 @@ pub(super) fn join(program: &mut Program) {
     // Skip tiles with short rows. They occur if an input is transposed, or if the array's own rows are short.
     let has_rows =
         program.within.last().is_some_and(|row| row.len() >= TILE / 4) && program.transposed_axis().is_none();
-    if !has_rows || program.whole_row.is_some() || count > OPERATIONS {
+    if !has_rows || program.whole_row.is_some() || program.has_dots() || count > OPERATIONS {
         return;
     }
     let (mut shared, positions) = find_shared(program, program.within.len() - 1);
@@ -99,7 +99,7 @@ fn find_shared(program: &Program, row: usize) -> (Vec<Shared>, Vec<Position>) {
                 let known = shared.iter().position(is_same).map(|known| (known, start));
                 (outputs[0], start, known, new(inputs, first.is_none()))
             }
-            Step::Shift { .. } | Step::Rows { .. } => continue,
+            Step::Shift { .. } | Step::Rows { .. } | Step::Dots { .. } => continue,
         };
         positions[value] = known.unwrap_or((shared.len(), start));
         if known.is_none() {
@@ -160,7 +160,7 @@ fn rebuild(program: &mut Program, shared: &[Shared], positions: &[Position]) {
                 let more = (end - start) as usize;
                 program.steps.push(Step::Apply { kernel: *kernel, known: *operation, inputs, outputs, more });
             }
-            Step::Shift { .. } | Step::Rows { .. } => {}
+            Step::Shift { .. } | Step::Rows { .. } | Step::Dots { .. } => {}
         }
     }
     let results = std::mem::take(&mut program.results);

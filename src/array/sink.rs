@@ -251,7 +251,7 @@ impl Folding {
                 first = first * state.shape[dim] + tile.start[dim];
                 rows *= tile.lengths[dim];
             }
-            let table = Table { start: elements, size, rows, length: state.per_result };
+            let table = Table { start: elements, size, rows, length: tile.count() / rows };
             // SAFETY: the tile is this table, and no other task writes its results.
             return unsafe { table.write_results(&self.loops, output.start().add(first * 8)) };
         }

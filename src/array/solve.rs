@@ -16,6 +16,8 @@ use super::boxes::{Cuts, Region, box_count, whole};
 use super::budget::{ComputeBudget, Reserved, machine_memory};
 use super::cache::ChunkCache;
 use super::compile::PinnedExpression;
+use super::dots::Summed;
+use super::dtype::DType;
 use super::error::{ComputeError, Result, with_unit};
 use super::expression::{Call, Expression, ExpressionNode, FinishedResults, Op, memory_of};
 use super::fold::Fold;
@@ -232,9 +234,17 @@ impl<'a> Solver<'a> {
 
     /// Compiles expressions of the same shape. First computes any inputs that must be in memory.
     fn piece(&mut self, nodes: &[Expression]) -> Result<ProgramPiece> {
+        self.summing_piece(nodes, &BTreeMap::new())
+    }
+
+    fn summing_piece(
+        &mut self,
+        nodes: &[Expression],
+        summed: &BTreeMap<usize, Summed>,
+    ) -> Result<ProgramPiece> {
         // Each failed attempt computes one more input, so the loop ends.
         loop {
-            match ProgramPiece::new(nodes, &self.done, &mut self.arrays) {
+            match ProgramPiece::new(nodes, summed, &self.done, &mut self.arrays) {
                 Ok(piece) => return Ok(piece),
                 Err(PinnedExpression(first)) => self.one(&first)?,
             }
@@ -244,7 +254,14 @@ impl<'a> Solver<'a> {
     /// Runs a pass, or adds it to the batch if it calls functions.
     fn pass(&mut self, jobs: &[Expression]) -> Result<()> {
         let inputs: Vec<_> = jobs.iter().map(input_of_pass).cloned().collect();
-        let piece = self.piece(&inputs)?;
+        let summed = jobs.iter().enumerate().filter_map(|(at, job)| match &job.op {
+            Op::Fold(Fold::Sum, reduced) if inputs[at].is_pending_term(&self.done) => {
+                Some((at, Summed::of(reduced)?))
+            }
+            _ => None,
+        });
+        let summed = summed.collect();
+        let piece = self.summing_piece(&inputs, &summed)?;
         let reduces = |job: &Expression, dim: usize| matches!(&job.op, Op::Fold(_, reduced) if reduced[dim]);
         let mut reduced: Vec<_> =
             (0..piece.shape.len()).map(|dim| jobs.iter().any(|job| reduces(job, dim))).collect();
@@ -264,12 +281,13 @@ impl<'a> Solver<'a> {
         }
         let mut sinks = Vec::new();
         let mut results = Vec::new();
-        for job in jobs {
+        for (at, job) in jobs.iter().enumerate() {
             let output = self.output(job)?;
             results.push((Arc::as_ptr(job), dense(&output, job)));
             sinks.push(match &job.op {
                 Op::Fold(fold, reduced) => {
-                    let mut folding = Folding::new(*fold, job.inputs[0].dtype, reduced.clone(), Some(output));
+                    let dtype = if summed.contains_key(&at) { DType::F64 } else { inputs[at].dtype };
+                    let mut folding = Folding::new(*fold, dtype, reduced.clone(), Some(output));
                     if folding.merges(&cuts) {
                         let (cells, reserved) = self.merged_cells(job.size() * folding.loops.planes * 8)?;
                         folding.reserved = reserved;
@@ -534,6 +552,7 @@ impl<'a> Solver<'a> {
             matches!(
                 step,
                 Step::Apply { .. }
+                    | Step::Dots { .. }
                     | Step::Rows { operation: RowOperation::Reduce(_) | RowOperation::Scan(..), .. }
             )
         };

@@ -35,7 +35,7 @@ from coterie.array._routines.array_api import matrix_transpose, vecdot
 from coterie.array._routines.blocks import map_blocks
 from coterie.array._routines.creation import arange, eye, zeros
 from coterie.array._routines.padding import tril, triu
-from coterie.array._routines.products import alone, dot, matmul, outer, tensordot
+from coterie.array._routines.products import alone, dot, matmul, outer, squares, tensordot
 from coterie.array._routines.shapes import concatenate, diagonal as _diagonal, moveaxis, stack
 from coterie.array._runtime.dispatch import dispatch, ignores_dask_masks
 
@@ -573,7 +573,7 @@ def norm(x: ArrayLike, ord: Any = None, axis: Axes = None, keepdims: bool = Fals
     if len(axes) not in (1, 2) and (axis is not None or ord is not None):
         raise ValueError("Improper number of dimensions to norm.")
     if ord is None or (ord == "fro" and len(axes) == 2) or (ord == 2 and len(axes) == 1):
-        return elementwise.apply(np.sqrt, reductions.squared_magnitude(x).sum(axes, keepdims=keepdims))
+        return elementwise.apply(np.sqrt, squares(x).sum(axes, keepdims=keepdims))
     if len(axes) == 1:
         if isinstance(ord, str):
             raise ValueError(f"Invalid norm order {ord!r} for vectors")

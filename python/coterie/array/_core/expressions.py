@@ -134,11 +134,11 @@ class Map(NamedTuple):
     def build(self, nodes: _Nodes) -> ArrayNode:
         operands = [nodes[slot] for slot in self.inputs]
         if self.name == "cast":
-            return _supported(operands[0].cast(self.dtype))
+            return supported(operands[0].cast(self.dtype))
         if self.name == "where":
             mask, yes, no = operands
-            return _supported(ArrayNode.select(mask, yes, no, self.shape))
-        return _supported(ArrayNode.map(self.name, operands, self.shape))
+            return supported(ArrayNode.select(mask, yes, no, self.shape))
+        return supported(ArrayNode.map(self.name, operands, self.shape))
 
 
 class View(NamedTuple):
@@ -180,7 +180,7 @@ class Fold(NamedTuple):
     reduced: list[bool]
 
     def build(self, nodes: _Nodes) -> ArrayNode:
-        return _supported(nodes[self.source].fold(self.name, self.reduced))
+        return supported(nodes[self.source].fold(self.name, self.reduced))
 
 
 class Scan(NamedTuple):
@@ -191,7 +191,7 @@ class Scan(NamedTuple):
     axis: int
 
     def build(self, nodes: _Nodes) -> ArrayNode:
-        return _supported(nodes[self.source].scan(self.name, self.axis))
+        return supported(nodes[self.source].scan(self.name, self.axis))
 
 
 class Call(NamedTuple):
@@ -284,9 +284,10 @@ def shape_of(operation: Operation, inputs: Sequence[list[int]]) -> list[int]:
             return operation.shape
 
 
-def _supported(node: ArrayNode | None) -> ArrayNode:
+def supported(node: ArrayNode | None) -> ArrayNode:
+    """Return an expression for which the engine is known to have a loop."""
     if node is None:
-        raise InternalError("the engine cannot rebuild an operation of its own")
+        raise InternalError("the engine has no loop for an operation of its own")
     return node
 
 

@@ -90,7 +90,7 @@ def _with_settings(operation: Call, settings: _Settings) -> Call:
 def _by_numpy(operation: Map, inputs: list[ArrayNode], settings: _Settings) -> ArrayNode | None:
     """Return a call of NumPy in place of a loop; None if the loop has no errors to report."""
     dtypes = [np.dtype(one.kind) for one in inputs]
-    name = operation.name
+    name = "multiply" if operation.name == "term" else operation.name
     # The engine knows only the size of these numbers.
     for prefix, kind in (("half_", "f"), ("complex_", "c")):
         if name.startswith(prefix):

@@ -1,4 +1,4 @@
-"""Products of matrices and tensors. NumPy computes them, on whole arrays or piece by piece."""
+"""Products of matrices and tensors. The engine computes those with a vector, and NumPy the others."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import string
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from itertools import permutations
+from itertools import permutations, starmap
 from pathlib import Path
 from types import EllipsisType
 from typing import Any, TypeVar
@@ -17,22 +17,26 @@ from typing import Any, TypeVar
 import numpy as np
 
 from coterie._base.system import at_fork
+from coterie._coterie import ArrayNode
 from coterie._pool import limits
 from coterie.array._core import calls, chunking, result_chunks
-from coterie.array._core.base import Array, state_of, with_chunks
+from coterie.array._core.base import Array, from_node, is_unresolved, state_of, with_chunks
 from coterie.array._core.calls import node
-from coterie.array._core.expressions import Memory, last_operation
+from coterie.array._core.expressions import Memory, last_operation, supported
 from coterie.array._core.interface import SplitEvery
 from coterie.array._core.types import ArrayLike, Casting, DType, DTypeLike, NDArray, Shape
 from coterie.array._routines import windows
 from coterie.array._routines.arguments import as_tuple, axis_of, check_split
 from coterie.array._routines.blocks import lengths_of
-from coterie.array._routines.elementwise import apply, asarray, chunks_of, shape_of
+from coterie.array._routines.elementwise import apply, asarray, astype, chunks_of, shape_of
+from coterie.array._routines.reductions import squared_magnitude
 from coterie.array._runtime.dispatch import ignores_dask_masks, like
 
 __all__ = ["dot", "einsum", "matmul", "outer", "tensordot", "vdot"]
 
 _T = TypeVar("_T")
+# The engine's tiles hold only a part of a longer row, so that BLAS is faster.
+_LONGEST_ROW = 4096
 # BLAS divides `x.T @ x` among threads by the elements of the result, which fails if there are at most this many.
 _LARGEST_GRAM = 128 * 128
 
@@ -113,6 +117,21 @@ def _is_stored(array: Array) -> bool:
     return array.size <= calls.PIECE or all(stride or length == 1 for stride, length in axes)
 
 
+def _suits_blas(array: Array) -> bool:
+    """Whether an operand comes in chunks, or is a matrix whose rows in memory are too long for the engine's tiles."""
+    if (
+        node(array).is_memory
+        and array.size > _LONGEST_ROW
+        and isinstance(memory := last_operation(node(array)), Memory)
+    ):
+        elements = np.asarray(memory.elements).squeeze()
+        return elements.ndim > 1 and any(
+            abs(stride) == array.dtype.itemsize and length > _LONGEST_ROW
+            for stride, length in zip(elements.strides, elements.shape, strict=True)
+        )
+    return node(array).grid() is not None
+
+
 def _product(
     function: Callable[..., NDArray],
     name: str,
@@ -125,6 +144,11 @@ def _product(
     kind = np.dtype(dtype) if dtype is not None else np.result_type(*(array.dtype for array in arrays))
     if dtype is None and (sums := _over_windows(arrays, letters, output, kind)) is not None:
         return with_chunks(sums, tuple(chunks))
+    may_fuse = name == "einsum" or not any(
+        map(_suits_blas, arrays)
+    )  # NumPy's `einsum` has only slow loops for these
+    if dtype is None and may_fuse and (sums := _weighted_sums(arrays, letters, output, kind)) is not None:
+        return from_node(sums, chunks, kind)
     # NumPy uses all CPUs when it multiplies whole arrays, except for `x.T @ x` of a tall matrix.
     is_gram = (
         name == "matmul"
@@ -135,6 +159,43 @@ def _product(
         return calls.whole(function, name, arrays, tuple(chunks), kind)
     single_threaded = functools.partial(alone, function)
     return calls.in_pieces(single_threaded, name, arrays, letters, output, tuple(chunks), kind)
+
+
+def _weighted_sums(
+    arrays: list[Array], terms: Sequence[Sequence[object]], output: Sequence[object], dtype: DType
+) -> ArrayNode | None:
+    """Return a product as a multiplication and a sum, if it uses each element of its larger operand once.
+
+    The engine fuses these steps with their neighbors, so that ``x.T @ f(x @ w)`` reads `x` once.
+    """
+    if len(arrays) != 2 or dtype.kind not in "iuf" or dtype.char in "eg":
+        return None
+    operands = sorted(zip(arrays, terms, strict=True), key=lambda pair: -pair[0].size)
+    lengths = {letter: n for x, term in operands for letter, n in zip(term, x.shape, strict=True) if n != 1}
+    shape = list(lengths.values())
+    has_diagonal = any(len(set(term)) < len(term) for term in (*terms, output))
+    if has_diagonal or not 0 < math.prod(shape) == operands[0][0].size:
+        return None
+
+    def aligned(x: Array, term: Sequence[object]) -> ArrayNode:
+        axes = [
+            0 if n == 1 else (list(lengths).index(one), 0, 1) for one, n in zip(term, x.shape, strict=True)
+        ]
+        return node(astype(x, dtype)).view(shape, axes)
+
+    sums = supported(ArrayNode.map("term", list(starmap(aligned, operands)), shape))
+    kept = [letter for letter in lengths if letter in output]
+    if len(kept) < len(lengths):
+        sums = supported(sums.fold("sum", [letter not in output for letter in lengths]))
+    axes = [(output.index(letter), 0, 1) for letter in kept]
+    return supported(sums.cast(dtype.str)).view([lengths.get(letter, 1) for letter in output], axes)
+
+
+def squares(x: Array) -> Array:
+    """Return ``abs(x) ** 2``, to be summed as the terms of a dot product are."""
+    if x.dtype not in ("f4", "f8") or is_unresolved(x):
+        return squared_magnitude(x)
+    return from_node(supported(ArrayNode.map("term", [node(x)] * 2, list(x.shape))), x.chunks, x.dtype)
 
 
 def _over_windows(
@@ -270,25 +331,10 @@ def einsum(
     arrays = [asarray(term) for term in terms]
     terms, output, chunks = _einsum_axes(subscripts.replace(" ", ""), arrays)
 
-    letters = max(terms, key=len)
-    is_weighted_sum = (
-        dtype is None
-        and len(arrays) == 2
-        and all(len(set(term)) == len(term) for term in (*terms, output))
-        and np.result_type(*(array.dtype for array in arrays)) in ("f4", "f8")
-        and set("".join(terms)) == set(letters)
-    )
-    # If an array is not in memory, use a product and a sum, which the engine fuses into the pass that reads the array.
-    if is_weighted_sum and not all(map(_is_stored, arrays)):
-        if (
-            sums := _over_windows(arrays, terms, output, np.result_type(*(x.dtype for x in arrays)))
-        ) is not None:
-            return with_chunks(sums, tuple(chunks))
-        first, second = (_aligned(array, term, letters) for array, term in zip(arrays, terms, strict=True))
-        summed = tuple(axis for axis, letter in enumerate(letters) if letter not in output)
-        kept = "".join(letter for letter in letters if letter in output)
-        return with_chunks(_aligned((first * second).sum(summed), kept, output), tuple(chunks))
-    if len(arrays) == 2 and dtype is None and np.result_type(*(x.dtype for x in arrays)).char in "fdFD":
+    kind = np.result_type(*(x.dtype for x in arrays)) if dtype is None else np.dtype(dtype)
+    if not all(np.can_cast(x.dtype, kind, casting) for x in arrays):
+        raise TypeError(f"einsum: an operand cannot be cast to {kind} according to the rule {casting!r}")
+    if len(arrays) == 2 and dtype is None and kind.char in "fdFD":
         # NumPy calls BLAS only if it may optimize. That can copy the operands, which pays if each element is used often.
         lengths = {
             one: n
@@ -308,12 +354,6 @@ def _on_dense_windows(function: Callable[..., NDArray], windowed: list[int], *bl
     """Copy the blocks at the positions `windowed` unless their rows are contiguous, which `einsum` needs to be fast."""
     strided = [at for at in windowed if blocks[at].strides[-1] != blocks[at].itemsize]
     return function(*(block.copy() if at in strided else block for at, block in enumerate(blocks)))
-
-
-def _aligned(array: Array, term: str, letters: str) -> Array:
-    """Rearrange the axes of an array from the letters `term` to `letters`. New axes have length 1."""
-    transposed = array.transpose([term.index(letter) for letter in letters if letter in term])
-    return transposed[tuple(slice(None) if letter in term else None for letter in letters)]
 
 
 def _as_letters(operands: Sequence[Any]) -> list[Any]:
