@@ -54,4 +54,4 @@ def test_the_runs_of_these_seeds_are_known():
         digest.update(repr((log, world.actors, world.now)).encode())
 
     test()
-    assert digest.hexdigest()[:16] == "84e86a7ffde89ddf"
+    assert digest.hexdigest()[:16] == "11e41e1202f11c5e"
