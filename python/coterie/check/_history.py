@@ -41,7 +41,7 @@ class Operation:
     key : hashable, optional
         The object that the operation used. Operations on different objects are independent.
     recorded_order : str, optional
-        Set by a :class:`Recorder` whose clock showed the same time for several calls. It keeps their order, so save it
+        Set by a :class:`Recorder`. It names the clock and keeps the order of calls that have the same time, so save it
         with the other fields.
 
     Examples

@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import threading
 import time
+import zlib
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, Literal, Self, final
 
+from coterie._base import simulated
 from coterie.check._formats import COLUMNS
 from coterie.check._history import History, Outcome
 from coterie.check._order import with_order
 from coterie.exceptions import StoppedError
+
+# Only Linux has this file. All processes and containers of a machine read the same id, until it boots again.
+_BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
 def _copied(value: Any) -> object:
@@ -22,11 +28,24 @@ def _copied(value: Any) -> object:
     return bytes(value) if type(value) is bytearray else value
 
 
+def _name_of(clock: Callable[[], object]) -> str:
+    """Return a name that clocks share if their times can be compared. It is empty for a function of the user's."""
+    name = getattr(clock, "__name__", "") if getattr(clock, "__module__", None) == "time" else ""
+    if time.get_clock_info("perf_counter").implementation == time.get_clock_info("monotonic").implementation:
+        name = name.replace("perf_counter", "monotonic")
+    if name and simulated.current.process is not None:
+        return f"simulated_{name}"
+    if name.startswith("monotonic") and _BOOT_ID.exists():
+        return f"{name}_of_boot_{zlib.crc32(_BOOT_ID.read_bytes()):08x}"
+    return name
+
+
 class _RecorderState:
     """The operations of a recorder. Each row has the fields of `Operation`, and the numbers of its start and end."""
 
     def __init__(self, clock: Callable[[], object]) -> None:
         self.clock = clock
+        self.clock_name: str | None = None
         self.lock = threading.Lock()
         self.rows: list[dict[str, Any]] = []
         #: The number of starts and ends so far.
@@ -34,6 +53,9 @@ class _RecorderState:
 
     def begin(self, row: dict[str, object]) -> None:
         row["value"] = _copied(row["value"])
+        # Only now is it known whether the clock is read in a simulation.
+        if self.clock_name is None:
+            self.clock_name = _name_of(self.clock)
         # Add the row before the client sends its request, because from then on the operation may take effect.
         row["start"] = self.clock()
         with self.lock:
@@ -197,7 +219,7 @@ class Recorder:
             columns = {name: [row[name] for row in rows] for name in COLUMNS}
             starts = [row["start_number"] for row in rows]
             ends = [row["end_number"] for row in rows]
-        return History(with_order(columns, starts, ends))
+        return History(with_order(columns, starts, ends, self._state.clock_name or ""))
 
     def __len__(self) -> int:
         return len(self._state.rows)

@@ -14,7 +14,7 @@ from coterie.check import _timeline
 from coterie.check._formats import ORDER
 from coterie.check._history import History, Operation, located, records_of, times_in_order
 from coterie.check._models import BuiltInModel, Chosen, Model, check_results, choose
-from coterie.check._order import in_order
+from coterie.check._order import clocks_of, in_order
 from coterie.exceptions import ConfigError, InvariantViolated
 
 Role: TypeAlias = Literal["answered", "perhaps", "last"]
@@ -328,7 +328,7 @@ def linearizable(
     ------
     ConfigError
         A record is malformed, or the model does not have an operation. Or finding no violation would prove nothing:
-        no operation has completed, or the history joins recordings whose calls have the same times.
+        no operation has completed, or the history joins recordings with different clocks or equal times.
 
     Notes
     -----
@@ -378,6 +378,11 @@ def linearizable(
     if chosen.kind == "python" and (partition := getattr(chosen.settings[0], "partition", None)) is not None:
         keys = [partition(operation) for operation in history]
     records = records_of(history)
+    if len(clocks := clocks_of(records.columns)) > 1:
+        raise ConfigError(
+            f"the history joins recordings whose clocks cannot be compared ({', '.join(sorted(clocks))}); give all "
+            "recorders one clock, such as time.time_ns across machines, or convert the times and drop recorded_order"
+        )
     with located(records.locations):
         check_results(chosen.kind, records.columns["operation"], records.columns["result"])
         result = records.table._judge(chosen.kind, chosen.settings, keys, timeout, memory_limit)  # noqa: SLF001 - a compiled method
