@@ -73,7 +73,8 @@ def worlds(
         The time limit for shrinking a failure, in seconds. 0 turns shrinking off.
     accept : collection of str, optional
         Reasons for which the test may prove nothing and still pass: ``"nothing-ran"`` (it looks at nodes or answers,
-        lets no time pass and has no invariant), ``"no-messages"`` or ``"empty-history"``.
+        lets no time pass and has no invariant), ``"no-messages"``, ``"runs-differ"`` (the first seed's events have
+        other times or processes when it runs again) or ``"empty-history"``.
     **settings
         Further settings of :class:`coterie.sim.World`: ``clients``, ``fidelity``, ``latency``, …
 
@@ -89,7 +90,7 @@ def worlds(
 
     Notes
     -----
-    The test may run twice for a seed, and many times while a failure is shrunk, so its result must not depend
+    The test may run a few times for a seed, and many times while a failure is shrunk, so its result must not depend
     on changes that it makes outside of the simulation. Its fixtures are set up once for all simulations. A test that
     lets time pass in a loop should stop at :attr:`coterie.sim.World.end`, so that shrinking can end it early.
 
@@ -156,6 +157,8 @@ class _WorldTest:
         aims = isinstance(plan, Swarm) and plan.early
         for number, seed in enumerate(seeds, 1):
             world, raised = self.attempt(seed)
+            if number == 1:
+                first = _outline(world)
             fault = aimed(world.trace, seed) if aims and raised is None and world.steps <= SHORT else None
             # The time after the horizon is for recovery.
             if fault and fault.start < plan.horizon:
@@ -164,6 +167,13 @@ class _WorldTest:
             disturbed += world.statistics["disturbed"]
             if raised is not None:
                 self.explain(seed, world, raised, f"simulation {number} of {len(seeds)}")
+        again, raised = self.attempt(seeds[0])
+        # With real bytes, the length of a value decides what a fault damages, so numbered values change the events.
+        if raised is not None or (self.settings.get("fidelity") != "bytes" and _outline(again) != first):
+            self.case.flaws["runs-differ"] = (
+                f"two runs of seed {seeds[0]} differ{f' (the second raised {raised!r})' if raised else ''}, so {OUTSIDE}:"
+                " use the `now` and `random` that a process is given, and sim.Random(world.seed) in the test"
+            )
         if not self.has_checked:
             self.case.flaws["nothing-ran"] = (
                 "it has looked at the simulation before any time had passed: call world.run before the assertions"
@@ -262,6 +272,11 @@ class _WorldTest:
             if raised is not None and kind_of(raised) == goal.kind:
                 return faults
         return None
+
+
+def _outline(world: World) -> list[object]:
+    """Return the last events without their contents, because a correct test may number its values across runs."""
+    return [(row.step, row.at, row.node, row.verb, row.peer) for row in world.trace]
 
 
 def _files(world: World, end: float | None = None) -> Files:

@@ -619,4 +619,4 @@ def test_faults_from_a_generator_are_in_every_world() -> None:
         world.run(1)
 
     test()
-    assert counts == [2, 2, 2]
+    assert counts == [2, 2, 2, 2]  # the first seed runs twice

@@ -1,10 +1,14 @@
 """Each invariant is evaluated, and the replay of a failure passes once the bug is fixed."""
 
+import itertools
+import random
+
 import pytest
 
 import coterie
 import coterie.testing
 from coterie import raft, sim
+from support.actors.simulation import flaw_of
 from support.programs import run_python
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")
@@ -106,3 +110,53 @@ def test_the_fixture_evaluates_invariants_at_the_end_of_the_test(tmp_path):
     report = run_python("-m", "pytest", "-q", cwd=tmp_path).stdout
     assert "1 failed" in report
     assert "never" in report.partition("InvariantViolated")[2]
+
+
+def gossiping(delay, value, **settings):
+    class Gossip(sim.Process):
+        def start(self, now, random, records, out):
+            out.set("gossip", now + delay())
+
+        def expire(self, now, timer, out):
+            out.persist(value())
+            for peer in self.peers:
+                out.send(peer, value())
+            out.set("gossip", now + delay())
+
+        def receive(self, now, sender, message, out):
+            pass
+
+    return coterie.testing.worlds(Gossip, seconds=10, **settings)(lambda world: None)
+
+
+def test_a_process_must_not_use_the_global_random_numbers():
+    test = gossiping(random.random, str, seeds=2)
+    assert "two runs of seed 0 differ" in flaw_of(test, "runs-differ")
+    gossiping(random.random, str, seeds=2, accept=["runs-differ"])()
+
+
+def test_a_process_may_number_its_values_across_runs():
+    for seed in range(40):
+        gossiping(lambda: 0.5, itertools.count().__next__, seeds=[seed])()
+
+
+def test_a_failure_in_only_the_second_run_of_a_seed_is_reported():
+    runs = itertools.count()
+
+    @coterie.testing.worlds(seeds=1, seconds=2, faults=[])
+    def test(world):  # noqa: ARG001 - the decorator needs this parameter
+        assert next(runs) == 0
+
+    assert "the second raised AssertionError" in flaw_of(test, "runs-differ")
+
+
+def test_values_of_other_lengths_may_change_the_events_with_real_bytes():
+    lengths = itertools.count()
+
+    @coterie.testing.worlds(seeds=[52], seconds=8, fidelity="bytes")
+    def test(world):
+        for number in range(16):
+            world.request(1 + number % 3, raft.requests.Propose((b"x" * next(lengths),)))
+            world.run(0.5)
+
+    test()
