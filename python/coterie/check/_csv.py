@@ -55,7 +55,9 @@ def _table(text: str) -> tuple[list[Row], list[str], list[Row]]:
     """Return the rows above the header, the column titles, and the rows below that are not blank."""
     # Try each separator until one splits some line into the required column titles.
     for separator in ",;\t|":
-        stream = io.StringIO(text, newline="")
+        # Aligned columns have spaces after closing quotes, which the strict reader would refuse.
+        quoted = rf'((?:^|[\r\n{separator}]) *"(?:[^"]|"")*+") *'
+        stream = io.StringIO(re.sub(quoted, r"\1", text), newline="")
         above: list[Row] = []
         for line, cells in _rows(stream, separator, 0):
             titles = [cell.casefold() for cell in cells]

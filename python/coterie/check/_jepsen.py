@@ -81,8 +81,8 @@ def _answer(record: dict[str, object], time: int, event: Event) -> None:
         # Jepsen reports the result of a read as the value of the completion.
         record["result"] = event.value
         record["value"] = None
-    elif record["operation"] == "txn" or event.value != record["value"]:
-        # A completion that has no result repeats the value of its call.
+    elif record["operation"] == "txn" or event.value not in (record["value"], ":ok"):
+        # A completion that has no result repeats the value of its call, or only confirms it.
         record["result"] = event.value
 
 
@@ -118,11 +118,13 @@ def _of_key(event: Event) -> Event:
 # ── Lines and maps ──────────────────────────────────────────────────────────────────────────────────────────────
 
 _KINDS = ("invoke", "ok", "fail", "info")
-_KIND = re.compile(rf"\s+:({'|'.join(_KINDS)})\s+")
+_KIND = rf"\s+:({'|'.join(_KINDS)})\s+"
 # Jepsen's logger has written two kinds of prefixes.
 _PREFIX = r"[A-Z]{4,5}\s.*?-\s+(?:jepsen\.util\s+)?|.*?\] jepsen\.[a-z]+:\s+"
 # Matches `PROCESS :TYPE :OP VALUE ERROR`.
-_LINE = re.compile(rf"(?:{_PREFIX})?(\S+){_KIND.pattern}:(\S+)(?:\s+(.*))?")
+_LINE = re.compile(rf"(?:{_PREFIX})?(?!{{?:type\s)(\S+){_KIND}:(\S+)(?:\s+(.*))?")
+# Matches a part of an event, but no count or setting, such as `:ok 2 :fail 1` or `:level :info`.
+_PART = re.compile(rf"(?<!\S)[^\s:]\S*{_KIND}[^\s\d]")
 _LOGGED = re.compile(r"(?:TRACE|DEBUG|INFO|WARN|ERROR|FATAL)\s", re.MULTILINE)
 # Matches the start of a text that holds EDN maps or a list of maps. Leading comments are allowed.
 _MAPS = re.compile(r"(?:\s|,|;[^\n]*(?:\n|$))*(?:[\[({]|#[a-z])")
@@ -141,7 +143,7 @@ def _events(text: str) -> Iterator[Event]:
         if match := _LINE.fullmatch(line.strip()):
             has_events = True
             yield _of_line(number, match)
-        elif not is_log or _KIND.search(line.partition("{:")[0]):
+        elif not is_log or _PART.search(line.partition("{:")[0]):
             raise ConfigError(f"line {number} is not a Jepsen event: {line.strip()[:60]!r}")
     if is_log and not has_events:
         raise ConfigError("no line of this log is an event of Jepsen, such as `PROCESS :invoke :read nil`")

@@ -143,6 +143,26 @@ def test_a_log_may_quote_events_in_its_messages():
     assert len(History.from_jepsen(log)) == 1
 
 
+@pytest.mark.parametrize(
+    "message",
+    [" :ok 2 :fail 1}}", " {:count 3 :ok 2}", " :type :ok :f :read}", "INFO jepsen.db - :level :info set"],
+)
+def test_counts_and_settings_in_a_log_are_not_events(message):
+    assert len(History.from_jepsen(f"INFO jepsen.util - 0 :invoke :read nil\n{message}\n")) == 1
+
+
+def test_a_jepsen_completion_that_only_confirms_has_no_result():
+    history = History.from_jepsen("0 :invoke :acquire nil\n0 :ok :acquire :ok\n")
+    assert linearizable(history, "lock").is_linearizable
+
+
+@pytest.mark.parametrize("separator", ",;\t|")
+def test_aligned_columns_may_have_spaces_after_quotes(separator):
+    lines = [TITLES, '"a"  , "write" , 0 , 1 , "say ""x"" , y" , "z" ']
+    [write] = table(*(line.replace(",", separator) for line in lines))
+    assert (write.process, write.value, write.result) == ("a", f'say "x" {separator} y', "z")
+
+
 EXPORTS = {
     "frame": lambda frame: frame,
     "records": lambda frame: frame.to_dict("records"),
