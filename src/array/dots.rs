@@ -14,7 +14,7 @@ use super::lanes::group_starts;
 pub(super) const TERM: &str = "term";
 /// A row of this length keeps the CPU busy by itself.
 const LONG_ROW: usize = 256;
-/// The distance in bytes at which short rows are prefetched.
+/// The distance in bytes at which rows are prefetched.
 const AHEAD: usize = 4096;
 
 /// The axis of a tile along which products are summed.
@@ -180,10 +180,12 @@ impl<T: Float + Mul<Output = T>> Rows<T> {
         let mut held = *lanes;
         for group in 0..columns.len() / LANES {
             for row in 0..ROWS {
-                // The CPU does not foresee reads that alternate between short rows.
-                if LANES == 8 {
+                // The CPU does not foresee reads that alternate between short rows, nor far enough along a long one.
+                if LANES >= 8 {
                     let read = self.starts[0].wrapping_add((group * ROWS + row) * LANES);
-                    prefetch_line(read.cast::<u8>().wrapping_add(AHEAD));
+                    for line in 0..size_of::<[T; LANES]>().div_ceil(CACHE_LINE) {
+                        prefetch_line(read.cast::<u8>().wrapping_add(AHEAD + line * CACHE_LINE));
+                    }
                 }
                 // SAFETY: as the caller promises.
                 unsafe { self.from(row).add_to(&mut held[row], columns.start + group * LANES, false) }
