@@ -144,3 +144,30 @@ def test_a_complex_product_is_summed_in_pieces():
 def test_einsum_refuses_a_cast_that_its_rule_forbids():
     with pytest.raises(TypeError, match="according to the rule 'no'"):
         da.einsum("i,i", da.ones(3, dtype="f4"), da.ones(3), casting="no")
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.parametrize("width", [63, 64])
+def test_a_large_product_is_the_same_alone_and_beside_other_results(layout, width):
+    x, w, y = regression("f4", 9000, width)
+    lazy = da.asarray(LAYOUTS[layout](x))
+    for product, expected in [(lazy @ w, x @ w), (y @ lazy, y @ x), (da.dot(lazy.T, y), y @ x)]:
+        for result in (product.compute(), product.persist().compute(), da.compute(product, lazy.max())[0]):
+            np.testing.assert_array_equal(result, expected, strict=True)
+
+
+def test_a_large_product_sees_changes_of_itself_but_not_of_its_operands():
+    x, w = da.asarray(np.ones((9000, 64))), np.ones(64)
+    product = x @ w
+    x += 1
+    w += 1
+    assert (product.compute() == 64).all()
+    product[0] = 0
+    product += 1
+    assert product.compute().sum() == 8999 * 64 + 9000
+
+
+def test_a_large_product_is_fused_only_if_another_step_follows():
+    product = da.asarray(np.ones((9000, 64))) @ np.ones(64)
+    assert "matmul" in product.explain()
+    assert "matmul" not in da.exp(product).explain()

@@ -94,6 +94,7 @@ def assign(array: BaseArray, other: BaseArray) -> None:
     # one, and a reduction would read the old windows.
     state.token = None
     state.windows = None
+    state.standalone = new.standalone
 
 
 def is_same(one: BaseArray, other: BaseArray) -> bool:

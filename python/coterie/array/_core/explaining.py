@@ -7,7 +7,7 @@ import itertools
 import re
 
 from coterie._coterie import array_explain
-from coterie.array._core.base import Array
+from coterie.array._core.base import Array, state_of
 from coterie.array._core.calls import node
 from coterie.array._core.masks import Masked
 from coterie.array._core.resolver import unresolved_of
@@ -18,7 +18,8 @@ def explain(array: Array) -> str:
     """Describe how an array would be computed."""
     unresolved = unresolved_of(array)
     if unresolved is None:
-        return _folded(array_explain([node(array)]))
+        standalone = state_of(array).standalone
+        return _folded(array_explain([standalone[0] if standalone else node(array)]))
     if isinstance(unresolved, Masked):
         return _folded(array_explain([node(unresolved.data), node(unresolved.mask)]))
     if isinstance(unresolved, Filtered):

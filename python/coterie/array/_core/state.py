@@ -22,6 +22,8 @@ class State:
     token: str | None = None
     #: If this array consists of sliding windows over another one: that array, and each window's axis and length.
     windows: tuple[Any, list[tuple[int, int]]] | None = None
+    #: An expression that is faster if nothing else is computed, and whether it is too brief to need interrupting.
+    standalone: tuple[ArrayNode, bool] | None = None
 
 
 class BaseArray:

@@ -37,8 +37,12 @@ __all__ = ["dot", "einsum", "matmul", "outer", "tensordot", "vdot"]
 _T = TypeVar("_T")
 # The engine's tiles hold only a part of a longer row, so that BLAS is faster.
 _LONGEST_ROW = 4096
+# The engine adds up shorter rows faster than BLAS, as in `x.T @ y`.
+_SHORTEST_BLAS_ROW = 64
 # BLAS divides `x.T @ x` among threads by the elements of the result, which fails if there are at most this many.
 _LARGEST_GRAM = 128 * 128
+# BLAS reads this much memory so quickly that Ctrl-C can wait for it.
+_BRIEF_BYTES = 512 << 20
 
 
 @functools.cache
@@ -132,6 +136,23 @@ def _suits_blas(array: Array) -> bool:
     return node(array).grid() is not None
 
 
+def _is_large_gemv(
+    arrays: list[Array], letters: Sequence[Sequence[object]], output: Sequence[object], dtype: DType
+) -> bool:
+    """Whether a product of a large matrix and a vector, both in memory, is fastest in BLAS if no other step follows."""
+    (vector, _), (matrix, axes) = sorted(zip(arrays, letters, strict=True), key=lambda pair: pair[0].ndim)
+    if (vector.ndim, matrix.ndim, len(output)) != (1, 2, 1) or matrix.size <= calls.PIECE:
+        return False
+    memory = last_operation(node(matrix)) if node(matrix).is_memory else None
+    if not isinstance(memory, Memory) or not _is_stored(vector):
+        return False
+    flags = np.asarray(memory.elements).flags
+    if dtype not in ("f4", "f8") or matrix.dtype != dtype or not flags.forc:
+        return False
+    contiguous = int(flags.c_contiguous)
+    return axes[contiguous] not in output or matrix.shape[contiguous] >= _SHORTEST_BLAS_ROW
+
+
 def _product(
     function: Callable[..., NDArray],
     name: str,
@@ -144,11 +165,16 @@ def _product(
     kind = np.dtype(dtype) if dtype is not None else np.result_type(*(array.dtype for array in arrays))
     if dtype is None and (sums := _over_windows(arrays, letters, output, kind)) is not None:
         return with_chunks(sums, tuple(chunks))
-    may_fuse = name == "einsum" or not any(
-        map(_suits_blas, arrays)
-    )  # NumPy's `einsum` has only slow loops for these
-    if dtype is None and may_fuse and (sums := _weighted_sums(arrays, letters, output, kind)) is not None:
-        return from_node(sums, chunks, kind)
+    # NumPy's `einsum` has only slow loops for products with a vector.
+    may_fuse = dtype is None and (name == "einsum" or not any(map(_suits_blas, arrays)))
+    fused = _weighted_sums(arrays, letters, output, kind) if may_fuse else None
+    if name != "einsum" and _is_large_gemv(arrays, letters, output, kind):
+        whole = calls.whole(function, name, arrays, tuple(chunks), kind)
+        result = whole if fused is None else from_node(fused, chunks, kind)
+        state_of(result).standalone = node(whole), max(x.nbytes for x in arrays) <= _BRIEF_BYTES
+        return result
+    if fused is not None:
+        return from_node(fused, chunks, kind)
     # NumPy uses all CPUs when it multiplies whole arrays, except for `x.T @ x` of a tall matrix.
     is_gram = (
         name == "matmul"

@@ -27,6 +27,7 @@ from coterie.array._core.base import (
     from_node,
     is_unresolved,
     map_arrays,
+    state_of,
     with_chunks,
 )
 from coterie.array._core.calls import node
@@ -343,6 +344,10 @@ def run(context: ComputeContext, args: Sequence[object]) -> tuple[Any, ...]:
 
 def _run_expressions(context: ComputeContext, arrays: list[Array]) -> list[NDArray]:
     """Compute resolved arrays in one run."""
+    if len(arrays) == 1 and context.engine is None and (standalone := state_of(arrays[0]).standalone):
+        expression, is_brief = standalone
+        arrays = [from_node(expression, arrays[0].chunks, arrays[0].dtype)]
+        context = replace(context, threads=0) if is_brief else context
     nodes = prepare(arrays, context.engine, context.limit)
     dtypes = [one.dtype for one in arrays]
     if context.engine is not None:
