@@ -103,6 +103,8 @@ def test_building_windows_lists_no_blocks():
         tracemalloc.stop()
 
 
-def test_isin_refuses_masked_test_elements():
-    with pytest.raises(TypeError):
-        np.isin(da.arange(4), np.ma.array([1, 2], mask=[0, 1])).compute()
+def test_isin_refuses_masked_arrays():
+    masked = np.ma.array([1, 2], mask=[0, 1])
+    for arguments in [(da.arange(4), masked), (masked, [1, 2])]:
+        with pytest.raises(TypeError, match="masked"):
+            da.isin(*arguments).compute()

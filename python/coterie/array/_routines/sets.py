@@ -12,7 +12,7 @@ from typing import Any, Literal, overload
 import numpy as np
 
 from coterie.array._core import calls
-from coterie.array._core.base import Array, arrays_in
+from coterie.array._core.base import Array, arrays_in, is_unresolved
 from coterie.array._core.memory import from_numpy
 from coterie.array._core.resolver import Resolver, Unresolved
 from coterie.array._core.types import ArrayLike, NDArray
@@ -201,8 +201,8 @@ def isin(
     """
     element = asarray(element)
     tests = asarray(test_elements)
-    are_real = element.dtype.kind in "biuf" and tests.dtype.kind in "biuf"
-    if are_real and kind is None and 0 < tests.size <= _FEW_TESTS and not arrays_in(test_elements):
+    are_plain = all(x.dtype.kind in "biuf" and not is_unresolved(x) for x in (element, tests))
+    if are_plain and kind is None and 0 < tests.size <= _FEW_TESTS and not arrays_in(test_elements):
         # NumPy compares with each of a few values, too. Here the comparisons become part of the surrounding pass.
         found = functools.reduce(operator.or_, (element == value for value in tests.ravel()))
         return ~found if invert else found
