@@ -462,8 +462,8 @@ def test_an_array_has_a_readable_representation() -> None:
     x = da.ones((30, 40), chunks=10)
     assert repr(x) == "coterie.array<shape=(30, 40), dtype=float64, chunksize=(10, 10)>"
     assert x._repr_html_().count("<line") == 9
-    text = (np.logaddexp(x, 2).sum() + x.mean()).explain()
-    assert "logaddexp (by NumPy)" in text
+    text = (np.logaddexp2(x, 2).sum() + x.mean()).explain()
+    assert "logaddexp2 (by NumPy)" in text
     assert "at most" in text
 
 
