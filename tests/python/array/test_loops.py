@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from operator import attrgetter
 from typing import Any
 
 import numpy as np
@@ -84,3 +85,14 @@ def test_a_small_operand_is_computed_before_it_is_broadcast(dtype: str) -> None:
         wanted = a - a.mean(axis=0, dtype=float)
         np.testing.assert_allclose(centered, wanted, atol=1e-6)
         np.testing.assert_allclose(centered[5:, 700:], wanted[5:, 700:], atol=1e-6)
+
+
+@pytest.mark.parametrize("dtype", ["f2", "f4", "f8", "c16"])
+@pytest.mark.parametrize("axis", [None, 0, 1])
+@pytest.mark.parametrize("name", ["sum", "nansum", "prod", "linalg.norm"])
+def test_a_total_of_no_elements_has_the_sign_that_numpy_gives(name, axis, dtype):
+    lazy, eager = map(attrgetter(name), (da, np))
+    a = np.zeros((0, 3), dtype)
+    x = da.ones((2, 3), dtype=dtype)
+    for empty in (da.from_array(a), x[x[:, 0] == 0]):
+        assert repr(lazy(empty, axis=axis).compute()) == repr(eager(a, axis=axis))

@@ -320,6 +320,9 @@ def _total(
 ) -> Array:
     """Add or multiply elements."""
     kind = sum_dtype(x.dtype, dtype)
+    if kind.kind in "fc" and count_along(x, axes) == 0:
+        # The engine's sums start from -0.0, which would show here.
+        return _started(ufunc, _filled_like(x, axes, keepdims, ufunc.identity, kind), initial)
     x = _filled(x, where, ufunc.identity)
     # As in NumPy, convert to `dtype` before reducing. An integer dtype therefore truncates each float.
     # The engine itself accumulates float32 in float64.
