@@ -171,3 +171,10 @@ def test_a_large_product_is_fused_only_if_another_step_follows():
     product = da.asarray(np.ones((9000, 64))) @ np.ones(64)
     assert "matmul" in product.explain()
     assert "matmul" not in da.exp(product).explain()
+
+
+@pytest.mark.parametrize("width", [3, 8, 9])
+def test_many_short_rows_of_float32_are_weighted(width):
+    x, w, y = regression("f4", 200_000, width)
+    lazy = da.asarray(x.astype("i2")).astype("f4")
+    np.testing.assert_array_equal((lazy @ w - y).compute(), x @ w - y, strict=True)

@@ -37,6 +37,8 @@ __all__ = ["dot", "einsum", "matmul", "outer", "tensordot", "vdot"]
 _T = TypeVar("_T")
 # The engine's tiles hold only a part of a longer row, so that BLAS is faster.
 _LONGEST_ROW = 4096
+# BLAS is also faster for dot products of at most this many `float32` elements, such as the colors of a pixel.
+_SHORT_ROW = 8
 # The engine adds up shorter rows faster than BLAS, as in `x.T @ y`.
 _SHORTEST_BLAS_ROW = 64
 # BLAS divides `x.T @ x` among threads by the elements of the result, which fails if there are at most this many.
@@ -166,7 +168,11 @@ def _product(
     if dtype is None and (sums := _over_windows(arrays, letters, output, kind)) is not None:
         return with_chunks(sums, tuple(chunks))
     # NumPy's `einsum` has only slow loops for products with a vector.
-    may_fuse = dtype is None and (name == "einsum" or not any(map(_suits_blas, arrays)))
+    has_short_rows = any(
+        kind == "f4" and x.size > calls.PIECE and axes[-1] not in output and 1 < x.shape[-1] <= _SHORT_ROW
+        for x, axes in zip(arrays, letters, strict=True)
+    )
+    may_fuse = dtype is None and (name == "einsum" or not (has_short_rows or any(map(_suits_blas, arrays))))
     fused = _weighted_sums(arrays, letters, output, kind) if may_fuse else None
     if name != "einsum" and _is_large_gemv(arrays, letters, output, kind):
         whole = calls.whole(function, name, arrays, tuple(chunks), kind)
