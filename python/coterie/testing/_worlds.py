@@ -153,6 +153,7 @@ class _WorldTest:
 
     def search(self, seeds: Sequence[int]) -> None:
         sent = disturbed = 0
+        first = None
         plan = self.settings["faults"]
         aims = isinstance(plan, Swarm) and plan.early
         for number, seed in enumerate(seeds, 1):
