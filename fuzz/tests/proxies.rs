@@ -56,7 +56,7 @@ fn forwarded_requests_are_unambiguous() {
         }
         let Ok(Some(request)) = head::request(&bytes) else { return };
         let mut passed = Vec::new();
-        request.pass_on(&bytes, &Peer::new("10.0.0.9", false, None), None, &mut passed);
+        request.pass_on(&bytes, &Peer::new("10.0.0.9", false, false), None, &mut passed);
         let text = String::from_utf8(passed.clone()).expect("the parts are text");
         let again = head::request(&passed).unwrap_or_else(|refusal| panic!("{refusal:?}: {text:?}"));
         let again = again.unwrap_or_else(|| panic!("incomplete: {text:?}"));
@@ -137,7 +137,7 @@ fn any_bytes_are_read_or_refused() {
             [STARTS[usize::from(*start) % STARTS.len()], middle, b" HTTP/1.1\r\nA: b\r\n\r\n"].concat();
         if let Ok(Some(request)) = head::request(&bytes) {
             request.destination(&bytes);
-            request.pass_on(&bytes, &Peer::new("::1", true, Some(false)), Some(0), &mut Vec::new());
+            request.pass_on(&bytes, &Peer::new("::1", true, true), Some(0), &mut Vec::new());
         }
         if let Ok(Some(response)) = head::response(&bytes, false) {
             response.pass_on(&bytes, true, Recoding::Unchanged, &mut Vec::new());

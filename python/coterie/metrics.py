@@ -33,7 +33,7 @@ from coterie._pool.asynchronous import Pool as AsyncPool
 from coterie._pool.executor import Executor
 from coterie._pool.pool import Pool
 from coterie.balance import BackendStats, Balancer
-from coterie.balance._proxy import Proxy, backup_balancers
+from coterie.balance._proxy import Proxy, backend_stats
 from coterie.exceptions import ConfigError, CoterieError
 
 __all__ = ["MetricsServer", "register", "serve"]
@@ -375,7 +375,10 @@ def _pool(pool: Pool | AsyncPool | Executor, name: str) -> Iterator[Metric]:
 
 
 def _balancer(balancer: Balancer[str], name: str) -> Iterator[Metric]:
-    backends = balancer.stats().backends.items()
+    return _backends(balancer.stats().backends, name)
+
+
+def _backends(backends: dict[str, BackendStats], name: str) -> Iterator[Metric]:
     for make, metric, text, value in (
         (new_counter, "picks", "Requests that were given to the backend.", attrgetter("picks")),
         (new_counter, "failures", "Requests that failed.", attrgetter("failures")),
@@ -385,7 +388,7 @@ def _balancer(balancer: Balancer[str], name: str) -> Iterator[Metric]:
     ):
         # Yield the metric's name even if there are no backends, because backends may be added later.
         yield make(f"coterie_balancer_{metric}", text, None)
-        for backend, each in backends:
+        for backend, each in backends.items():
             yield make(f"coterie_balancer_{metric}", text, value(each), balancer=name, backend=str(backend))
 
 
@@ -404,11 +407,8 @@ def _proxy(proxy: Proxy, name: str) -> Iterator[Metric]:
     yield gauge("coterie_proxy_open_requests", "Requests that have not ended.", stats.requests_open)
     yield counter("coterie_proxy_repeated", "Requests that were retried on another backend.", stats.repeated)
     yield counter("coterie_proxy_refused", "Requests that no backend answered.", stats.refused)
-    yield from _balancer(proxy.balancer, name)
-    for route, balancer in proxy.routes.items():
-        yield from _balancer(balancer, f"{name} {route}")
-    for backed_up, balancer in backup_balancers(proxy).items():
-        yield from _balancer(balancer, " ".join(filter(None, [name, backed_up, "backups"])))
+    for label, backends in backend_stats(proxy):
+        yield from _backends(backends, f"{name} {label}" if label else name)
 
 
 def __dir__() -> list[str]:

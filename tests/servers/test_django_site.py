@@ -16,6 +16,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
+import pytest
 import urllib3
 from websockets.sync.client import connect
 
@@ -25,7 +26,10 @@ from support.waiting import TIMEOUT, eventually
 ROOT = Path(__file__).parents[2]
 
 
-def test_a_django_site_with_uploads_and_websockets_runs_behind_the_proxy(tmp_path: Path) -> None:
+@pytest.mark.parametrize("buffering", ["--buffer-requests", ""], ids=["as documented", "by default"])
+def test_a_django_site_with_uploads_and_websockets_runs_behind_the_proxy(
+    tmp_path: Path, buffering: str
+) -> None:
     port, sockets_port = free_ports(2)
 
     def ask(method: str, path: str, body: Any = None, **headers: str) -> Any:
@@ -48,6 +52,7 @@ def test_a_django_site_with_uploads_and_websockets_runs_behind_the_proxy(tmp_pat
             "\\\n": "",
             " &\n": "\n",
             "/tmp/": f"{directory}/",
+            "--buffer-requests": buffering,
             "8000": str(port),
             "8001": str(sockets_port),
         }
@@ -64,10 +69,15 @@ def test_a_django_site_with_uploads_and_websockets_runs_behind_the_proxy(tmp_pat
             eventually(lambda: accepts(address), line)  # noqa: B023 - at once
 
         # More stalled uploads than gunicorn has workers.
-        for _ in range(5):
+        for _ in range(5 if buffering else 0):
             phone = stack.enter_context(socket.create_connection(("127.0.0.1", port)))
             phone.sendall(b"POST /upload HTTP/1.1\r\nHost: example.com\r\nContent-Length: 1000\r\n\r\nstart")
-        forged = {"X-Forwarded-For": "1.2.3.4", "X-Forwarded-Proto": "https"}
+        forged = {
+            "X-Forwarded-For": "1.2.3.4",
+            "X-Forwarded-Proto": "https",
+            "X-Forwarded-Ssl": "on",
+            "SCRIPT_NAME": "/other",
+        }
         assert ask("GET", "/", **forged) == {"url": "http://example.com/", "client": "127.0.0.1"}
 
         data = os.urandom(5_000_000)

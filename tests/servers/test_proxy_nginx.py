@@ -201,8 +201,8 @@ def running(words: list[Any], port: int, **options: Any) -> Iterator[None]:
             process.kill()
 
 
-@pytest.mark.parametrize("buffers", [False, True])
-def test_generated_exchanges_end_as_they_do_through_nginx(tmp_path: Path, buffers: bool) -> None:
+@pytest.mark.parametrize("buffers", [False, None, True])
+def test_generated_exchanges_end_as_they_do_through_nginx(tmp_path: Path, buffers: bool | None) -> None:
     nginx = shutil.which("nginx", path=f"{UNPACKED}/usr/sbin:{os.environ['PATH']}:/usr/sbin")
     if nginx is None:
         pytest.skip("there is no nginx: `make test-servers` installs it")
@@ -220,7 +220,7 @@ def test_generated_exchanges_end_as_they_do_through_nginx(tmp_path: Path, buffer
                 "127.0.0.1:0", [f"127.0.0.1:{backend}"], buffer_requests=buffers, connect_timeout=TIMEOUT
             ) as proxy,
         ):
-            for seed in range(buffers, SEEDS, 2):
+            for seed in range([False, None, True].index(buffers), SEEDS, 3):
                 results = []
                 for each in (port, int(proxy.address.rpartition(":")[2])):
                     current[:] = [generate(seed)]

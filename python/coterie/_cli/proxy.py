@@ -117,7 +117,7 @@ def declare_proxy(command: Parser) -> None:
         action="extend",
         type=lambda text: [] if text == "none" else comma_separated([text]),
         metavar="NETWORK,…",
-        help="addresses or networks whose X-Forwarded-* fields are passed on, or none; those of other clients are removed",
+        help="addresses or networks whose forwarding headers, such as X-Forwarded-For, are passed on (default none)",
     )
     command.add_argument("--metrics", metavar="HOST:PORT", help="serve /metrics for Prometheus")
     command.add_trust(
@@ -169,13 +169,13 @@ def _add_settings(command: Parser) -> None:
     )
     command.add_argument(
         "--buffer-requests",
-        action="store_true",
-        help="read a request's whole body before a backend gets it, as gunicorn and Django need",
+        action=argparse.BooleanOptionalAction,
+        help="read each request's whole body before a backend gets it, or none; by default, only bodies without a length",
     )
     command.add_argument(
         "--buffer-max",
         type=whole_number,
-        help="maximum size of a body in bytes with --buffer-requests (default 100 MiB)",
+        help="maximum size of a buffered body in bytes (default 100 MiB)",
     )
     command.add_argument(
         "--sticky", help="cookie:NAME, header:NAME or set-cookie:NAME, to keep each session on one backend"
@@ -523,10 +523,4 @@ def _check(args: argparse.Namespace, backends: list[str]) -> None:
 
 def _raise_descriptor_limit(connections: int) -> None:
     # Each client needs three descriptors: its own connection, a backend connection, and a file for the message body.
-    limit = services.raise_descriptor_limit(3 * connections + 256)
-    if limit < 2 * connections:
-        _log.warning(
-            "the limit of %d open files is too low for %d connections; raise it (ulimit -Hn), or lower --connections",
-            limit,
-            connections,
-        )
+    services.raise_descriptor_limit(3 * connections + 256)

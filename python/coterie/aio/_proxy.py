@@ -8,11 +8,12 @@ import functools
 import inspect
 import time
 from collections.abc import Generator, Iterable, Mapping
-from typing import Any, Self, SupportsFloat
+from typing import TYPE_CHECKING, Any, Self, SupportsFloat
 
 from coterie import balance
 from coterie._base.awaitables import POLL_INTERVAL, in_thread
 from coterie._base.exports import public
+from coterie.balance._proxy import refuse_assignment
 from coterie.balance._routes import Backends
 from coterie.exceptions import StoppedError
 
@@ -42,6 +43,13 @@ class Proxy:
         self._running: balance.Proxy | None = None
         self._starting = asyncio.Lock()
         self._closed = asyncio.Event()
+
+    if not TYPE_CHECKING:  # type checkers would accept any attribute
+
+        def __setattr__(self, name: str, value: object) -> None:
+            if type(self) is Proxy:
+                refuse_assignment(name)
+            super().__setattr__(name, value)
 
     async def start(self) -> Self:
         """Start listening, unless the proxy has already started.

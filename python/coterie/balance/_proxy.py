@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import inspect
 import ipaddress
 import math
 import os
@@ -11,11 +12,11 @@ import socket
 import ssl
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from types import MappingProxyType
-from typing import NoReturn, Self, SupportsFloat, TypeVar
+from typing import TYPE_CHECKING, NoReturn, Self, SupportsFloat, TypeVar
 
 from coterie import _coterie
 
@@ -30,7 +31,6 @@ from coterie._base.subclassing import (
     constructor,
 )
 from coterie._base.system.certificates import stored_authorities
-from coterie._base.warning import warn_caller
 from coterie.balance._balancer import BackendStats, Balancer, service_of
 from coterie.balance._routes import (
     Backends,
@@ -74,9 +74,9 @@ class ProxyStats:
     refused : int
         Number of requests that the proxy answered itself, because they were malformed or no backend answered.
     backends : dict
-        The :class:`BackendStats` of each backend, including the backends of routes and the backups. If several balancers share a
-        backend, its entry has the statistics of the first balancer. Use ``proxy.routes[route].stats()`` for the other
-        balancers.
+        The :class:`BackendStats` of each backend, including those of routes and the backups. If the proxy keeps requests
+        from a backend, its state is ``refused``, and its reason begins with ``down``, ``avoided`` or ``new``. A host name is
+        refused if all its addresses are. A backend that several routes share has the entry of the first.
 
     Examples
     --------
@@ -103,7 +103,8 @@ class _Settings:
     queue_timeout: float
     connections: int
     requests: int | None
-    buffer_max: int | None
+    buffer_requests: bool | None
+    buffer_max: int
     trusted_proxies: list[tuple[str, int]] | None
     sticky: str | None
     certificate: tuple[str, str] | None
@@ -125,7 +126,7 @@ class _Settings:
         check_count("requests", self.requests)
         size = self.buffer_max
         alpn = self.backend_alpn
-        if size is not None and not (isinstance(size, int) and 0 < size < 2**63):
+        if not (isinstance(size, int) and 0 < size < 2**63):
             raise ConfigError(f"buffer_max: {size!r} is not a positive number of bytes")
         check_text("backend_alpn", alpn, r"[!-+\--~]{1,255}", "the name of one protocol, such as h2")
         check_text("server_name", self.server_name, r"[\w-]+(\.[\w-]+)*", "a host name, such as example.com")
@@ -168,8 +169,8 @@ class Proxy(Subclassable, _coterie.Proxy):
         Seconds that a backend may take to accept a connection. Then another backend gets the request.
     connections : int, default 10000
         Maximum number of open client connections. At the limit, a new client replaces the HTTP connection that has been
-        idle longest, if that is at least a second. Otherwise it waits, and the next response closes its connection. Only the
-        command raises the process's limit of open files to fit.
+        idle longest, if that is at least a second. Otherwise it waits, and the next response closes its connection. The
+        limit is lower if the process cannot open two files for each client. Only the command raises the limit of open files.
     requests : int, optional
         Maximum number of open requests for each backend of a route. By default there is no limit.
     queue_timeout : float, default 5.0
@@ -187,17 +188,17 @@ class Proxy(Subclassable, _coterie.Proxy):
         is healthy.
     check_successes : int, optional
         Number of passed checks in a row after which a backend that was down is healthy again (default 2).
-    buffer_requests : bool, default False
-        Read a request's whole body before a backend gets it, as gunicorn and Django need. A slow client then holds no
-        worker. A chunked body gets a ``Content-Length`` and loses its trailers. Bodies above 64 KiB wait in unnamed files in
-        ``TMPDIR``, which together can reach `connections` times `buffer_max`. Leave it off if clients expect a response while
-        they are still sending.
+    buffer_requests : bool, optional
+        Whether to read a request's whole body before a backend gets it. By default, only chunked bodies are buffered, which
+        WSGI applications would read as empty. True buffers all, so that a slow client holds no worker. False streams all,
+        for clients that expect a response while they are sending. A buffered body gets a ``Content-Length`` and loses its
+        trailers. Above 64 KiB, it waits in an unnamed file in ``TMPDIR``; these can total `connections` times `buffer_max`.
     buffer_max : int, optional
-        Maximum size of a body in bytes with `buffer_requests` (default 100 MiB). A larger body gets status 413.
+        Maximum size of a buffered body in bytes (default 100 MiB). A larger body gets status 413.
     trusted_proxies : iterable of str, optional
-        Addresses or networks, such as ``10.0.0.0/8``, whose ``X-Forwarded-*``, ``Forwarded`` and ``X-Real-IP`` headers are
-        forwarded. These headers are removed from the requests of all other clients. Behind such a proxy, the access log and
-        hashing use the last untrusted address in ``X-Forwarded-For``. For the default, see :doc:`/proxy`.
+        Addresses or networks, such as ``10.0.0.0/8``, whose forwarding headers are passed on; see :doc:`/proxy`. They are
+        removed from the requests of all other clients. By default nobody is trusted, and the first removal is logged. Behind a
+        trusted proxy, the access log and hashing use the last untrusted address in ``X-Forwarded-For``.
     sticky : str, optional
         ``cookie:NAME``, ``header:NAME`` or ``set-cookie:NAME``, to keep each session on one backend. With ``cookie``
         and ``header``, the value is the key to hash, which only :class:`Hashed` balancers use. A request without the value
@@ -247,7 +248,7 @@ class Proxy(Subclassable, _coterie.Proxy):
     session keeps its address, and any other request goes to the least busy one. If a lookup fails, the last addresses stay.
 
     **Retries.** A request that was already sent is retried if its method is GET, HEAD, PUT, DELETE, OPTIONS or TRACE, and
-    the proxy has its whole body: with `buffer_requests`, or for a ``Content-Length`` of up to 64 KiB without ``Expect``. It
+    the proxy has its whole body: if it is buffered, or has a ``Content-Length`` of up to 64 KiB without ``Expect``. It
     is retried at most twice, or once after a timeout. Retries are limited to 20% of a route's requests, plus a reserve of
     100, unless the backend has merely closed an idle connection.
 
@@ -298,7 +299,7 @@ class Proxy(Subclassable, _coterie.Proxy):
         check_status: int | None = None,
         check_failures: int | None = None,
         check_successes: int | None = None,
-        buffer_requests: bool = False,
+        buffer_requests: bool | None = None,
         buffer_max: int | None = None,
         trusted_proxies: Iterable[str] | None = None,
         sticky: str | None = None,
@@ -312,16 +313,20 @@ class Proxy(Subclassable, _coterie.Proxy):
         access_log: str | os.PathLike[str] | None = None,
     ) -> None:
         _refuse_for_tcp(
-            tcp, buffer_requests=buffer_requests or None, trusted_proxies=trusted_proxies, sticky=sticky
+            tcp,
+            buffer_requests=buffer_requests or None,
+            buffer_max=buffer_max,
+            trusted_proxies=trusted_proxies,
+            sticky=sticky,
         )
-        if buffer_max is not None and not buffer_requests:
-            raise ConfigError("buffer_max: it needs `buffer_requests`")
+        if buffer_requests is not None:
+            buffer_requests = bool(buffer_requests)
+        if buffer_max is not None and buffer_requests is False:
+            raise ConfigError("buffer_max: it has no effect if `buffer_requests` is off")
         if timeout is None:
             timeout = 3600.0 if tcp else 60.0
         elif timeout == math.inf:
             timeout = _FOREVER
-        if buffer_requests and buffer_max is None:
-            buffer_max = _BUFFER_MAX
         settings = _Settings(
             tcp=bool(tcp),
             timeout=timeout,
@@ -329,7 +334,8 @@ class Proxy(Subclassable, _coterie.Proxy):
             queue_timeout=queue_timeout,
             connections=connections,
             requests=requests,
-            buffer_max=buffer_max,
+            buffer_requests=buffer_requests,
+            buffer_max=_BUFFER_MAX if buffer_max is None else buffer_max,
             trusted_proxies=None if trusted_proxies is None else _networks(trusted_proxies),
             sticky=sticky,
             certificate=_certificate(certificate, key),
@@ -364,6 +370,14 @@ class Proxy(Subclassable, _coterie.Proxy):
         self._last = (0, 0, 0, 0, 0, 0)
         self._routed_upstreams = routed
 
+    if not TYPE_CHECKING:  # type checkers would accept any attribute
+
+        def __setattr__(self, name: str, value: object) -> None:
+            # A subclass may keep its own attributes under the names of the arguments.
+            if type(self) is Proxy:
+                refuse_assignment(name)
+            super().__setattr__(name, value)
+
     def __reduce__(self) -> NoReturn:
         raise TypeError("a proxy cannot be copied or pickled, because it owns its sockets; start another one")
 
@@ -375,7 +389,9 @@ class Proxy(Subclassable, _coterie.Proxy):
     @balancer.setter
     def balancer(self, balancer: Balancer[str]) -> None:
         if balancer is not self.balancer:
-            warn_caller("an assignment does not change a proxy's balancer; call proxy.reload(balancer)")
+            raise AttributeError(
+                "an assignment cannot change a proxy's balancer; call proxy.reload(balancer)"
+            )
 
     @property
     def routes(self) -> Mapping[str, Balancer[str]]:
@@ -387,8 +403,8 @@ class Proxy(Subclassable, _coterie.Proxy):
     @routes.setter
     def routes(self, routes: Mapping[str, Balancer[str]]) -> None:
         if routes != self.routes:
-            warn_caller(
-                "an assignment does not change a proxy's routes; call proxy.reload(proxy.balancer, routes=...)"
+            raise AttributeError(
+                "an assignment cannot change a proxy's routes; call proxy.reload(proxy.balancer, routes=...)"
             )
 
     @property
@@ -476,12 +492,12 @@ class Proxy(Subclassable, _coterie.Proxy):
         self.balancer.remove(backend, drain=False)
 
     def stats(self) -> ProxyStats:
-        """Return the proxy's counters."""
+        """Return the proxy's counters, and the state of each backend."""
         # A closed proxy has no counters, so it reports the last values that were read.
         self._last = self._counters() or self._last
         backends: dict[str, BackendStats] = {}
-        for balancer in _balancers(self._routed_upstreams):
-            for backend, stats in balancer.stats().backends.items():
+        for _, group in backend_stats(self):
+            for backend, stats in group.items():
                 backends.setdefault(backend, stats)
         return ProxyStats(*self._last, backends)
 
@@ -517,6 +533,29 @@ class Proxy(Subclassable, _coterie.Proxy):
 
     def __repr__(self) -> str:
         return f"Proxy({self.address!r}, {self.balancer!r})"
+
+
+def refuse_assignment(name: str) -> None:
+    """Raise `AttributeError` if `name` is an argument of `Proxy`, which a running proxy would not read again."""
+    if name not in ("balancer", "routes") and name in inspect.signature(Proxy).parameters:
+        is_reloaded = name in inspect.signature(Proxy.reload).parameters
+        remedy = "call proxy.reload" if is_reloaded else "start another proxy"
+        raise AttributeError(f"an assignment cannot change a proxy's {name}; {remedy} with {name}=...")
+
+
+def backend_stats(proxy: Proxy) -> Iterator[tuple[str, dict[str, BackendStats]]]:
+    """Yield the statistics of each balancer's backends, with a label such as ``/ws backups``. The default route is first."""
+    reasons = {(host, prefix, backend): reason for host, prefix, backend, reason in proxy._unavailable()}  # noqa: SLF001 - the package's accessor
+    routed = proxy._routed_upstreams  # noqa: SLF001 - the same
+    for name in (None, *filter(None, routed)):
+        route = routed[name]
+        for balancer, kind in zip(route.balancers, ("", "backups"), strict=False):
+            backends = dict(balancer.stats().backends)
+            for backend, stats in backends.items():
+                if reason := reasons.get((route.host, route.prefix, backend)):
+                    both = "; ".join(filter(None, [reason, stats.reason]))
+                    backends[backend] = dataclasses.replace(stats, state="refused", reason=both)
+            yield " ".join(filter(None, [name, kind])), backends
 
 
 def backup_balancers(proxy: Proxy) -> dict[str | None, Balancer[str]]:

@@ -117,6 +117,18 @@ impl Addresses {
         all
     }
 
+    /// Returns each of the balancer's backends with its slots: those of its addresses, or else its own.
+    pub(super) fn by_name(&self) -> Vec<(Arc<str>, Vec<BackendIndex>)> {
+        let names = self.chooser.addresses();
+        let hosts = locked(&self.hosts);
+        let with_slots = |(slot, name): Choice| {
+            let own = (0..).zip(hosts.iter()).filter(|(_, host)| host.belongs_to(&name));
+            let slots: Vec<_> = own.map(|(index, _)| 2 * index + 1).collect();
+            (name, if slots.is_empty() { vec![2 * slot] } else { slots })
+        };
+        names.into_iter().map(with_slots).collect()
+    }
+
     /// Looks up the addresses of a backend's host name. If the lookup fails, the name keeps its previous
     /// addresses.
     pub(super) async fn look_up(&self, name: &Choice, limit: Duration) -> io::Result<()> {

@@ -134,6 +134,22 @@ impl Backends {
         all.iter().any(|(slot, address)| session_id(address) == id && is_fit(*slot))
     }
 
+    /// Returns the backends that requests are kept from, with the reason. A host name counts if all its addresses do.
+    pub(super) fn unavailable(&self) -> impl Iterator<Item = (Arc<str>, &'static str)> {
+        self.addresses.by_name().into_iter().filter_map(|(name, slots)| {
+            let doubt_of = |slot| {
+                [Doubt::Down, Doubt::New, Doubt::Silent].into_iter().find(|doubt| self.has(slot, *doubt))
+            };
+            // `None`, a healthy address, is less than any doubt.
+            let reason = match slots.into_iter().map(doubt_of).min()?? {
+                Doubt::Silent => "avoided: it has left a request unanswered",
+                Doubt::Down => "down: it refuses connections, fails its health check or does not answer",
+                Doubt::New => "new: it awaits its first health check",
+            };
+            Some((name, reason))
+        })
+    }
+
     /// Returns whether `slot` is a backup server that is not needed, because a primary server is healthy.
     fn is_relieved(&self, slot: BackendIndex) -> bool {
         let is_healthy =

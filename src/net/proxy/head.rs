@@ -47,6 +47,8 @@ pub struct RequestHead {
     pub is_old: bool,
     /// Whether the client waits for `100 Continue` before it sends its body.
     pub expects: bool,
+    /// Whether the request has a forwarding field, in which a proxy describes its client.
+    pub is_forwarded: bool,
     /// For an absolute URI such as `http://host/path`, `path` and `host` are the offsets of the URI's path
     /// and host in the head. Both are 0 if the request's target is only a path.
     path: usize,
@@ -217,6 +219,7 @@ pub fn request(bytes: &[u8]) -> Result<Option<RequestHead>, Failure> {
     let mut framing = Framing { plain: !is_old, ..Framing::default() };
     let mut hosts = 0;
     let mut expects = false;
+    let mut is_forwarded = false;
     for field in head.headers.iter() {
         framing.read(field.name, field.value).map_err(|reason| Failure::new(400, reason))?;
         match field.name.len() {
@@ -227,7 +230,7 @@ pub fn request(bytes: &[u8]) -> Result<Option<RequestHead>, Failure> {
             6 if field.name.eq_ignore_ascii_case("expect") => {
                 expects |= field.value.eq_ignore_ascii_case(b"100-continue");
             }
-            9.. if is_from_proxy(field.name) => framing.plain = false,
+            8.. if is_from_proxy(field.name) => is_forwarded = true,
             _ => {}
         }
     }
@@ -267,9 +270,10 @@ pub fn request(bytes: &[u8]) -> Result<Option<RequestHead>, Failure> {
         upgrades: framing.upgrade && framing.names_protocol && !framing.http2 && !is_old,
         is_old,
         expects: expects && !is_old,
+        is_forwarded,
         path,
         host,
-        plain: framing.plain,
+        plain: framing.plain && !is_forwarded,
     }))
 }
 
@@ -325,9 +329,43 @@ fn is_like(name: &str, other: &str) -> bool {
     name.len() == other.len() && begins_like(name, other)
 }
 
+/// The forwarding fields besides `X-Forwarded-*` and [`WSGI_VARIABLES`]. Web frameworks take the client's address, the
+/// scheme or the original URL from them.
+const FORWARDING: [&str; 24] = [
+    "cf-connecting-ip",
+    "cf-connecting-ipv6",
+    "cf-visitor",
+    "client-ip",
+    "cloudfront-forwarded-proto",
+    "cloudfront-viewer-address",
+    "fastly-client-ip",
+    "fly-client-ip",
+    "forwarded",
+    "forwarded-for",
+    "front-end-https",
+    "true-client-ip",
+    "x-client-ip",
+    "x-cluster-client-ip",
+    "x-envoy-external-address",
+    "x-forwarded",
+    "x-original-forwarded-for",
+    "x-original-host",
+    "x-original-url",
+    "x-real-ip",
+    "x-rewrite-url",
+    "x-scheme",
+    "x-script-name",
+    "x-url-scheme",
+];
+
+/// The fields that gunicorn copies into the WSGI environment if they come from a proxy (its `forwarder_headers`).
+const WSGI_VARIABLES: [&str; 2] = ["script_name", "path_info"];
+
 /// Returns whether this is a forwarding field, in which a proxy describes its client.
 fn is_from_proxy(name: &str) -> bool {
-    begins_like(name, "x-forwarded-") || is_like(name, "forwarded") || is_like(name, "x-real-ip")
+    begins_like(name, "x-forwarded-")
+        || FORWARDING.iter().any(|other| is_like(name, other))
+        || is_any(name, &WSGI_VARIABLES)
 }
 
 /// The fields that are always hop-by-hop: meant only for the next server.
@@ -377,23 +415,20 @@ pub struct Peer {
     pub(super) address: Arc<str>,
     /// Whether the client connected to a TLS port.
     pub(super) is_encrypted: bool,
-    /// Whether the client is a trusted proxy; `None` if no trusted proxies are configured.
-    pub(super) is_trusted: Option<bool>,
+    /// Whether the client is a trusted proxy.
+    pub(super) is_trusted: bool,
 }
 
 impl Peer {
     /// Describes a client.
-    pub fn new(address: &str, is_encrypted: bool, is_trusted: Option<bool>) -> Self {
+    pub fn new(address: &str, is_encrypted: bool, is_trusted: bool) -> Self {
         Self { address: address.into(), is_encrypted, is_trusted }
     }
 
     /// Returns whether the forwarding field `name` (see [`is_from_proxy`]) is passed on when this client sends it.
     fn may_send(&self, name: &str) -> bool {
-        match self.is_trusted {
-            Some(is_trusted) => is_trusted && !name.contains('_'),
-            None if is_like(name, "x-forwarded-for") => !name.contains('_'),
-            None => !is_like(name, "x-forwarded-proto"),
-        }
+        // A proxy in front may have overlooked a client's field that is spelled with `_`.
+        self.is_trusted && (!name.contains('_') || is_any(name, &WSGI_VARIABLES))
     }
 
     /// Appends the forwarding fields and ends the head. `before` holds the addresses that the client sent in
@@ -544,7 +579,7 @@ mod tests {
     fn passed_on(text: &str) -> String {
         let request = read(text).unwrap().unwrap();
         let mut out = Vec::new();
-        request.pass_on(text.as_bytes(), &Peer::new("10.0.0.9", false, None), None, &mut out);
+        request.pass_on(text.as_bytes(), &Peer::new("10.0.0.9", false, false), None, &mut out);
         String::from_utf8(out).unwrap()
     }
 
@@ -590,7 +625,7 @@ mod tests {
                 "Connection: close, X-Secret, Host\r\nX-Secret: 1\r\nKeep-Alive: 5\r\nx-forwarded-for: 1.2.3.4\r\n\
                  X_Forwarded_For: 6.6.6.6\r\nX-Forwarded-Proto: https\r\nB: 2\r\n"
             ),
-            "GET / HTTP/1.1\r\nHost: a\r\nB: 2\r\nX-Forwarded-For: 1.2.3.4, 10.0.0.9\r\nX-Forwarded-Proto: http\r\n\r\n"
+            "GET / HTTP/1.1\r\nHost: a\r\nB: 2\r\nX-Forwarded-For: 10.0.0.9\r\nX-Forwarded-Proto: http\r\n\r\n"
         );
         assert_eq!(
             get("Upgrade: websocket\r\nConnection: keep-alive, Upgrade\r\n"),

@@ -26,7 +26,7 @@ use super::head::{self, HEAD_MAX, Peer, RequestHead, ResponseHead};
 use super::routes::cookies;
 use super::spool::Spool;
 use super::stream::{LARGE, SMALL, Stream, StreamBuffer};
-use super::{Counted, Failure, ProxyState};
+use super::{Buffering, Counted, Failure, ProxyState};
 
 /// How long a client may keep sending data after the proxy has sent the last response. During that time, the
 /// client may pause for at most `LINGER_PAUSE`. Both values are the same as in nginx.
@@ -146,15 +146,17 @@ impl Conversation<'_> {
         // with shorter paths later.
         let cookie = route.cookie.as_deref().and_then(|name| cookies(head, name).last());
         let pinned = cookie.and_then(|cookie| u64::from_str_radix(&cookie, 16).ok());
-        if self.peer.is_trusted == Some(true) {
+        if self.peer.is_trusted {
             let proxies = state.settings().trusted_proxies.as_ref();
             self.record.origin = proxies.and_then(|proxies| proxies.client(head));
+        } else if request.is_forwarded {
+            state.warn_of_forwarding(&self.peer.address);
         }
         let key = state.settings().stickiness.as_ref().and_then(|stickiness| stickiness.key(head));
         let key = key.as_deref().or(self.record.origin.as_deref());
         let key = key.map_or_else(|| Arc::clone(&self.peer.address), Arc::from);
-        let upload = if self.collects(&request) {
-            Box::pin(self.collect(&request)).await?
+        let upload = if let Some(limit) = self.buffer_limit(&request) {
+            Box::pin(self.collect(&request, limit)).await?
         } else {
             self.stream(&request)?
         };
@@ -236,13 +238,18 @@ impl Conversation<'_> {
         .await
     }
 
-    /// Returns whether the proxy should buffer the whole body before it forwards the request.
-    fn collects(&self, request: &RequestHead) -> bool {
-        // Small bodies of idempotent requests are buffered, so that these requests can be retried.
-        let is_small = matches!(request.body, Body::Known(length) if length <= LARGE as u64);
-        !request.body.is_over()
-            && (self.state.settings().buffer_max.is_some()
-                || request.is_idempotent && is_small && !request.expects)
+    /// Returns the maximum length of a body that is buffered before the request is forwarded; `None` if it is streamed.
+    fn buffer_limit(&self, request: &RequestHead) -> Option<u64> {
+        let settings = self.state.settings();
+        match (&request.body, settings.buffering) {
+            (Body::Known(0), _) => None,
+            (_, Buffering::Always) | (Body::Chunked(_), Buffering::Chunked) => Some(settings.buffer_max),
+            // Small bodies of idempotent requests are buffered, so that these requests can be retried.
+            (&Body::Known(length), _) => {
+                (request.is_idempotent && length <= LARGE as u64 && !request.expects).then_some(length)
+            }
+            _ => None,
+        }
     }
 
     /// Removes a request's head from `input`, together with any part of its body that has arrived.
@@ -257,9 +264,13 @@ impl Conversation<'_> {
     }
 
     /// Removes a request from `input` and reads its whole body. The request is forwarded with a `Content-Length`.
-    async fn collect(&mut self, request: &RequestHead) -> Result<Upload, Failure> {
-        let limit = self.state.settings().buffer_max.unwrap_or(u64::MAX);
-        let too_large = || Failure::new(413, format!("the body has more than {limit} bytes"));
+    async fn collect(&mut self, request: &RequestHead, limit: u64) -> Result<Upload, Failure> {
+        let too_large = || {
+            Failure::new(
+                413,
+                format!("the body has more than {limit} bytes; send less, or raise the proxy's buffer_max"),
+            )
+        };
         if matches!(request.body, Body::Known(length) if length > limit) {
             return Err(too_large());
         }
@@ -484,9 +495,6 @@ impl Conversation<'_> {
         attempt: Attempt<'_>,
     ) -> Result<Next, Failure> {
         let Attempt { mut open, mut backend, mut up, mut reply } = attempt;
-        if matches!(request.body, Body::Chunked(_)) {
-            self.state.warn_of_chunks(&reply[..response.length], open.address());
-        }
         let mut body = response.body.clone();
         let recoding = response.recoding(request);
         // If the backend sends extra bytes after the response, its connection is not reused. Those bytes

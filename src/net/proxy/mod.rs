@@ -25,7 +25,7 @@ use coterie_core::balance::{BackendIndex, LayerView, RequestOutcome};
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
-use tokio::time::{Instant, interval, sleep, timeout};
+use tokio::time::{Instant, interval, sleep};
 
 use self::access::AccessLog;
 use self::admission::Admission;
@@ -128,9 +128,12 @@ pub struct ProxySettings {
     pub requests_max: Option<u32>,
     /// How long a request waits for a backend when all have reached `requests_max`.
     pub queue_timeout: Duration,
-    /// If set, request bodies are buffered in full before a backend gets them, and this is their maximum length.
-    pub buffer_max: Option<u64>,
-    /// The proxies in front of this one, whose forwarding headers are trusted.
+    /// Which request bodies are read in full before a backend gets them.
+    pub buffering: Buffering,
+    /// The maximum length of such a body.
+    pub buffer_max: u64,
+    /// The proxies in front of this one, whose forwarding headers are trusted. `None` trusts nobody either, but logs
+    /// the first removal of such headers.
     pub trusted_proxies: Option<TrustedProxies>,
     /// Which part of a request is its balancing key. By default the key is the client's address.
     pub stickiness: Option<Stickiness>,
@@ -153,6 +156,17 @@ pub struct ProxySettings {
     pub writes_preface: Option<u8>,
     /// The file for the access log.
     pub access_log: Option<PathBuf>,
+}
+
+/// Which request bodies a proxy buffers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Buffering {
+    /// All bodies are streamed.
+    Never,
+    /// Bodies without a length, which WSGI applications would read as empty.
+    Chunked,
+    /// All bodies.
+    Always,
 }
 
 /// The settings of an HTTP health check.
@@ -258,6 +272,17 @@ impl Proxy {
         &self.state.counters
     }
 
+    /// Returns the backends that the proxy keeps requests from, each with its route and the reason.
+    pub fn unavailable(&self) -> Vec<(ProxyRoute, Arc<str>, &'static str)> {
+        let routes = locked(&self.state.routes).clone();
+        let mut all = Vec::new();
+        for route in routes {
+            let backends = route.backends.unavailable();
+            all.extend(backends.map(|(backend, reason)| (route.requests.clone(), backend, reason)));
+        }
+        all
+    }
+
     /// Returns the number of connected clients whose first request has not arrived yet.
     pub fn newcomers(&self) -> u64 {
         self.state.newcomers.load(Ordering::Relaxed)
@@ -285,12 +310,12 @@ struct ProxyState {
     dialer: Arc<Dialer>,
     /// The routes, highest precedence first.
     routes: Mutex<Vec<Arc<Route>>>,
-    admission: Admission,
+    admission: Arc<Admission>,
     /// The number of connected clients whose first request has not arrived yet.
     newcomers: AtomicU64,
     is_closing: AtomicBool,
     alpn_warnings: Throttle,
-    has_warned_of_chunks: AtomicBool,
+    has_warned_of_forwarding: AtomicBool,
     identity: Option<Identity>,
     log: Option<AccessLog>,
     counters: ProxyCounters,
@@ -311,11 +336,11 @@ impl ProxyState {
         }
         Ok(Self {
             routes: Mutex::default(),
-            admission: Admission::new(dialer.settings.connections_max),
+            admission: Arc::new(Admission::new(dialer.settings.connections_max)),
             newcomers: AtomicU64::new(0),
             is_closing: AtomicBool::new(false),
             alpn_warnings: Throttle::default(),
-            has_warned_of_chunks: AtomicBool::new(false),
+            has_warned_of_forwarding: AtomicBool::new(false),
             identity: dialer.settings.certificate.clone().map(Identity::new).transpose()?,
             log: dialer.settings.access_log.clone().map(AccessLog::new).transpose()?,
             counters: ProxyCounters::default(),
@@ -377,17 +402,15 @@ impl ProxyState {
         }
     }
 
-    /// Warns once if `response`, the answer to a chunked request, comes from a WSGI server. WSGI supports only request
-    /// bodies with a known length.
-    fn warn_of_chunks(&self, response: &[u8], backend: &str) {
-        let is_wsgi = |server: &[u8]| server.starts_with(b"gunicorn") || server.starts_with(b"WSGIServer");
-        if self.settings().buffer_max.is_none()
-            && head::values(response, "server").any(is_wsgi)
-            && !self.has_warned_of_chunks.swap(true, Ordering::Relaxed)
+    /// Warns once that a client's forwarding headers are removed, unless the user has said whom to trust.
+    fn warn_of_forwarding(&self, client: &str) {
+        if self.settings().trusted_proxies.is_none()
+            && !self.has_warned_of_forwarding.swap(true, Ordering::Relaxed)
         {
             tracing::warn!(
                 target: "coterie::proxy",
-                "{backend} got a body in chunks, which Django under WSGI reads as empty; set buffer_requests (--buffer-requests)"
+                "removes forwarding headers such as X-Forwarded-For from the requests of {client}; if that is your own proxy, \
+                 name it in trusted_proxies (--trusted-proxies). This is logged once"
             );
         }
     }
@@ -486,7 +509,7 @@ async fn accept(listener: OwnedSocket<TcpListener>, is_plain: bool, state: Arc<P
         match listener.accept().await {
             Ok((stream, peer)) => {
                 // At the connection limit, this client waits here, and further clients wait in the listen backlog.
-                let permit = state.admission.admit(&stream).await;
+                let permit = state.admission.admit(&stream, &state.counters.requests_open).await;
                 let state = Arc::clone(&state);
                 tokio::spawn(async move {
                     let newcomer = Counted::new(&state.newcomers);
@@ -502,6 +525,9 @@ async fn accept(listener: OwnedSocket<TcpListener>, is_plain: bool, state: Arc<P
                 // The usual cause is too many open files, which is temporary.
                 if warnings.allows() {
                     tracing::warn!(target: "coterie::proxy", "cannot accept a connection: {error}; this is logged at most once a minute");
+                }
+                if sockets::is_out_of_sockets(&error) {
+                    state.admission.free_descriptor();
                 }
                 sleep(Duration::from_millis(50)).await;
             }
@@ -523,19 +549,21 @@ async fn serve(
     // The futures of optional features are boxed, so that they do not add to the memory of each connection.
     let mut ends = None;
     if settings.reads_preface {
-        ends = Box::pin(timeout(settings.timeout, read_preface(&mut stream))).await??;
+        ends = Box::pin(state.admission.handshake(settings.timeout, read_preface(&mut stream))).await?;
     }
     if settings.is_tcp {
         let ends = ends.map_or_else(|| stream.local_addr().map(|server| (peer, server)), Ok)?;
         return Box::pin(tcp::serve(stream, ends, identity, state, newcomer)).await;
     }
     let stream = match identity {
-        Some(identity) => Box::pin(timeout(settings.timeout, identity.accept(stream))).await??,
+        Some(identity) => {
+            Box::pin(state.admission.handshake(settings.timeout, identity.accept(stream))).await?
+        }
         None => Stream::plain(stream),
     };
     // An IPv6 listener reports IPv4 clients as ::ffff:a.b.c.d, so convert such addresses back.
     let address = ends.map_or(peer, |(client, _)| client).ip().to_canonical();
-    let is_trusted = settings.trusted_proxies.as_ref().map(|proxies| proxies.contains(address));
+    let is_trusted = settings.trusted_proxies.as_ref().is_some_and(|proxies| proxies.contains(address));
     let peer = Peer::new(&address.to_string(), identity.is_some(), is_trusted);
     http::serve(stream, peer, state, newcomer).await;
     Ok(())

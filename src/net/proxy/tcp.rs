@@ -29,7 +29,9 @@ pub(super) async fn serve(
     let client: Arc<str> = ends.0.ip().to_canonical().to_string().into();
     // Pause the client's TLS handshake once it has offered its ALPN protocols, so that the backend can choose one.
     let opening = match identity {
-        Some(identity) => Opening::Secure(timeout(settings.timeout, identity.hello(stream)).await??),
+        Some(identity) => {
+            Opening::Secure(state.admission.handshake(settings.timeout, identity.hello(stream)).await?)
+        }
         None => Opening::Plain(Stream::plain(stream)),
     };
     let offered = if let Opening::Secure(hello) = &opening { hello.protocols() } else { Vec::new() };

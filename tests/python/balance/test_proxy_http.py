@@ -73,7 +73,7 @@ def test_malformed_chunks_trailers_and_hosts_are_refused(wire: Wire, message: by
 
 
 def test_a_malformed_chunk_that_comes_later_is_refused(wire: Wire) -> None:
-    wire.start()
+    wire.start(buffer_requests=False)
     client, backend = wire.ask(CHUNKS)
     client.sendall(b"2 2\r\nab\r\n0\r\n\r\n")
     assert rest(client).startswith(b"HTTP/1.1 400 ")

@@ -17,15 +17,17 @@ from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
+from urllib.request import urlopen
 
 import psutil
 import pytest
 
+from coterie import aio, metrics
 from coterie.balance import Healthy, Proxy, RoundRobin
 from coterie.exceptions import ConfigError
 from support.proxy.socket_ends import GET, OK, Wire, rest, until, wire_fixture  # noqa: F401 - a fixture
 from support.systems import IS_WINDOWS
-from support.waiting import TIMEOUT, eventually
+from support.waiting import TIMEOUT, eventually, refusing_address
 
 CHUNKS = b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n"
 
@@ -158,8 +160,11 @@ def test_the_most_specific_host_and_then_the_longest_prefix_gets_a_request(serve
 
 
 @pytest.mark.parametrize("size", [5, 65_536, 65_537, 1_000_000])
-def test_a_buffered_body_reaches_the_backend_whole_and_with_a_length(wire: Wire, size: int) -> None:
-    proxy = wire.start(buffer_requests=True)
+@pytest.mark.parametrize("buffers", [None, True])
+def test_a_buffered_body_reaches_the_backend_whole_and_with_a_length(
+    wire: Wire, size: int, buffers: bool | None
+) -> None:
+    proxy = wire.start(buffer_requests=buffers)
     body = os.urandom(size)
     client = wire.client(CHUNKS + b"Expect: 100-continue\r\n\r\n")
     assert until(client) == b"HTTP/1.1 100 Continue\r\n\r\n"
@@ -184,17 +189,98 @@ def test_a_body_above_the_limit_is_refused(wire: Wire) -> None:
     assert not select.select([wire.listener], [], [], 0)[0]
 
 
-def test_chunks_for_a_server_of_wsgi_cause_a_warning(wire: Wire, caplog: pytest.LogCaptureFixture) -> None:
-    wire.start()
-    _, backend = wire.ask(CHUNKS + b"\r\n0\r\n\r\n")
-    backend.sendall(b"HTTP/1.1 204 No Content\r\nServer: gunicorn\r\n\r\n")
-    eventually(lambda: "set buffer_requests" in caplog.text)
+def test_by_default_only_chunked_bodies_are_buffered_and_limited(wire: Wire) -> None:
+    wire.start(buffer_max=4)
+    assert b"buffer_max" in rest(wire.client(CHUNKS + b"\r\n5\r\nabcde\r\n"))
+    wire.ask(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\n\r\n")
+    _, backend = wire.ask(b"PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\n\r\nabcde")
+    assert until(backend, b"e") == b"abcde"
+
+
+def test_without_buffering_chunks_are_streamed(wire: Wire) -> None:
+    wire.start(buffer_requests=False)
+    _, backend = wire.ask(CHUNKS + b"\r\n3\r\nabc\r\n")
+    assert until(backend, b"abc") == b"3\r\nabc"
+
+
+@pytest.mark.parametrize(
+    "name", [b"True-Client-IP", b"x-scheme", b"Client-IP", b"X-Forwarded-Ssl", b"SCRIPT_NAME"]
+)
+@pytest.mark.parametrize("trusted", [None, [], ["127.0.0.1"]])
+def test_other_forwarding_headers_need_trust_too(
+    wire: Wire, caplog: pytest.LogCaptureFixture, name: bytes, trusted: list[str] | None
+) -> None:
+    wire.start(trusted_proxies=trusted)
+    wire.ask(GET[:-2] + name + b": claim\r\nX-Request-ID: 7\r\n\r\n")
+    assert (b"claim" in wire.head) == bool(trusted)
+    assert b"X-Request-ID: 7" in wire.head
+    if trusted is None:
+        eventually(lambda: "name it in trusted_proxies" in caplog.text)
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
+def test_the_statistics_and_metrics_show_a_backend_that_is_down(servers: list[str], host: str) -> None:
+    with refusing_address() as address:
+        dead = address.replace("127.0.0.1", host)
+        with Proxy("127.0.0.1:0", [servers[0]], routes={"/a": [dead]}, check="/") as proxy:
+            eventually(lambda: proxy.stats().backends[dead].reason.startswith("down"))
+            eventually(lambda: proxy.stats().backends[servers[0]].state == "active")
+            assert proxy.stats().backends[dead].state == "refused"
+            with metrics.serve("127.0.0.1:0", proxy) as server, urlopen(f"{server.url}/metrics") as page:
+                assert re.search(rf'is_active\{{.*"{dead}".*\}} 0', page.read().decode())
+
+
+def test_a_backend_is_shown_as_avoided_until_it_answers(wire: Wire) -> None:
+    proxy = wire.start()
+    client, backend = wire.ask()
+    backend.close()
+    rest(client)
+    assert proxy.stats().backends[wire.address].reason.startswith("avoided")
+    client, backend = wire.ask()
+    backend.sendall(OK)
+    until(client, b"ok")
+    assert proxy.stats().backends[wire.address].state == "active"
+
+
+@pytest.mark.parametrize(
+    ("name", "remedy"),
+    [("balancer", "reload"), ("routes", "reload"), ("backups", "reload"), ("timeout", "another proxy")],
+)
+def test_an_assignment_without_effect_is_refused(wire: Wire, name: str, remedy: str) -> None:
+    proxy = wire.start()
+    with pytest.raises(AttributeError, match=remedy):
+        setattr(proxy, name, {"/a": RoundRobin(["127.0.0.1:1"])})
+    with pytest.raises(AttributeError):
+        setattr(aio.Proxy("127.0.0.1:0", [wire.address]), name, None)
+    proxy.balancer, proxy.note = proxy.balancer, "the user's own"
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="changes the limit of another process")
+def test_idle_clients_leave_descriptors_for_new_ones(servers: list[str]) -> None:
+    with (
+        command("--to", servers[0], "--timeout", "none") as (process, address),
+        contextlib.ExitStack() as stack,
+    ):
+        psutil.Process(process.pid).rlimit(psutil.RLIMIT_NOFILE, (100, 100))
+        for _ in range(110):
+            client = stack.enter_context(contextlib.closing(HTTPConnection(address, timeout=TIMEOUT)))
+            client.request("GET", "/")
+            assert client.getresponse().read().decode() == servers[0]
+
+
+@pytest.mark.slow
+def test_a_client_that_stalls_in_its_handshake_yields_to_a_new_one(wire: Wire) -> None:
+    wire.start(connections=1, proxy_protocol=True, timeout=3600)
+    stalled = wire.client()
+    wire.ask(b"PROXY UNKNOWN\r\n" + GET)
+    assert rest(stalled) == b""
 
 
 @pytest.mark.parametrize(
     ("trusted", "chain", "protocol", "others", "logged"),
     [
-        (None, "1.1.1.1, 2.2.2.2, 10.0.0.1, 127.0.0.1", "http", True, "127.0.0.1"),
+        (None, "127.0.0.1", "http", False, "127.0.0.1"),
         (["127.0.0.1", "10.0.0.0/8"], "1.1.1.1, 2.2.2.2, 10.0.0.1, 127.0.0.1", "https", True, "2.2.2.2"),
         (["10.0.0.0/8", "::/0"], "127.0.0.1", "http", False, "127.0.0.1"),
         ([], "127.0.0.1", "http", False, "127.0.0.1"),
@@ -333,7 +419,8 @@ class Picky(RoundRobin[str]):
         ({"routes": {"/a": ["a:1"]}, "tcp": True}, "needs HTTP"),
         ({"sticky": "id"}, "cookie:NAME"),
         ({"sticky": "cookie:id", "balancer": RoundRobin(["a:1"])}, "Hashed"),
-        ({"buffer_max": 5}, "buffer_requests"),
+        ({"buffer_max": 5, "buffer_requests": False}, "buffer_requests"),
+        ({"buffer_max": 5, "tcp": True}, "needs HTTP"),
         ({"check_host": "a"}, "need `check`"),
         ({"check": "/", "check_status": 99}, "check_status"),
         ({"trusted_proxies": ["office"]}, "trusted_proxies"),

@@ -69,6 +69,7 @@ PROXY = {
     "--check-failures 5 --check /": ("check_failures", 5),
     "--check-successes 5 --check /": ("check_successes", 5),
     "--buffer-requests": ("buffer_requests", True),
+    "--no-buffer-requests": ("buffer_requests", False),
     "--buffer-max 5": ("buffer_max", 5),
     "--trusted-proxies a --trusted-proxies b": ("trusted_proxies", ["a", "b"]),
     "--sticky set-cookie:a": ("sticky", "set-cookie:a"),

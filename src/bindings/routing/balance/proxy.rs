@@ -12,7 +12,7 @@ use coterie_core::balance::{
 use coterie_core::ring::RingKey;
 use coterie_macros::shielded;
 use coterie_net::proxy::{
-    CertificateFiles, Choice, Chooser, HealthCheck, Listener, Proxy, ProxyCounters, ProxyRoute,
+    Buffering, CertificateFiles, Choice, Chooser, HealthCheck, Listener, Proxy, ProxyCounters, ProxyRoute,
     ProxySettings, Routing, Stickiness, TrustedProxies, Upstream, WithBackups,
 };
 use coterie_net::system::locked;
@@ -34,7 +34,8 @@ struct ProxyArguments {
     connections: usize,
     requests: Option<u32>,
     queue_timeout: f64,
-    buffer_max: Option<u64>,
+    buffer_requests: Option<bool>,
+    buffer_max: u64,
     trusted_proxies: Option<Vec<(IpAddr, u8)>>,
     sticky: Option<String>,
     certificate: Option<(PathBuf, PathBuf)>,
@@ -62,6 +63,11 @@ impl From<ProxyArguments> for ProxySettings {
             connections_max: arguments.connections,
             requests_max: arguments.requests,
             queue_timeout: Duration::from_secs_f64(arguments.queue_timeout),
+            buffering: match arguments.buffer_requests {
+                None => Buffering::Chunked,
+                Some(true) => Buffering::Always,
+                Some(false) => Buffering::Never,
+            },
             buffer_max: arguments.buffer_max,
             trusted_proxies: arguments.trusted_proxies.map(TrustedProxies),
             stickiness: arguments.sticky.as_deref().and_then(|sticky| sticky.split_once(':')).map(stickiness),
@@ -260,6 +266,16 @@ impl PyProxy {
             let counters = [connections, connections_open, requests, requests_open, repeated, refused];
             counters.map(|counter| counter.load(Relaxed)).into()
         })
+    }
+
+    /// Return the backends that get no requests: the host and prefix of the route, the backend, and the reason.
+    fn _unavailable(&self, py: Python<'_>) -> Vec<(String, String, String, String)> {
+        let backends = py.detach(|| self.with(Proxy::unavailable)).into_iter().flatten();
+        backends
+            .map(|(route, backend, reason)| {
+                (route.host, route.prefix, backend.to_string(), reason.to_owned())
+            })
+            .collect()
     }
 
     /// Return whether any connected client has yet to send its first request.
