@@ -20,6 +20,7 @@ def balancer_html(title: str, stats: Stats[Any]) -> str:
     if len(backends) > ROWS_MAX:
         # The reader looks for the backends that are not in full service.
         backends.sort(key=lambda pair: pair[1].state == "active")
+        title += f", {ROWS_MAX} listed, those out of service first"
     rows = [_row(label(str(backend)), _state(each), [each]) for backend, each in backends[:ROWS_MAX]]
     if others := [each for _, each in backends[ROWS_MAX:]]:
         states = Counter(each.state for each in others)

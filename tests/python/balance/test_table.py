@@ -48,4 +48,5 @@ def test_a_thousand_backends_show_those_out_of_service_and_sum_up_the_others() -
     first, *_, last = rows(balancer)
     assert first[:3] == ["700", "1", "draining"]
     assert last == ["980 more", "980", "980 active", "980", "980", "0"]
+    assert "20 listed, those out of service first" in balancer._repr_html_()
     assert len(balancer._repr_html_()) < 5000

@@ -5,6 +5,8 @@ from __future__ import annotations
 import base64
 import hashlib
 import html
+import itertools
+import math
 import pickle
 import re
 import xml.etree.ElementTree as ET
@@ -31,16 +33,14 @@ def owners(ring: Any) -> list[str]:
     names = {color: name for name, color in colors(ring).items()}
     [data] = re.findall('base64,(.*?)"', ring._repr_html_())
     parts = {}
-    for circle in ET.fromstring(base64.b64decode(data)).findall(".//{*}circle"):
-        lengths = [int(length) for length in circle.attrib["stroke-dasharray"].split()]
-        assert (len(lengths) % 2, sum(lengths)) == (0, int(circle.attrib["pathLength"]))
-        drawn = [number % 2 == 0 for number, length in enumerate(lengths) for _ in range(length)]
-        own = {
-            position: names[circle.attrib["stroke"]] for position, is_drawn in enumerate(drawn) if is_drawn
-        }
-        assert not own.keys() & parts.keys()
-        parts |= own
-    return [parts[position] for position in range(len(drawn))]
+    for path in ET.fromstring(base64.b64decode(data)).findall(".//{*}path"):
+        for wedge in path.attrib["d"].split("M0 0")[1:]:
+            numbers = [int(number) for number in wedge.split()]
+            start, end = (round(math.atan2(x, -y) / math.tau * 1000) for x, y in (numbers[:2], numbers[-2:]))
+            own = dict.fromkeys(range(start % 1000, end % 1000 or 1000), names[path.attrib["fill"]])
+            assert not own.keys() & parts.keys()
+            parts |= own
+    return [parts[position] for position in range(1000)]
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -72,13 +72,35 @@ def test_the_circle_has_the_color_of_a_keys_owner_at_its_hash() -> None:
         assert ring.get(key) in {circle[(position + step) % len(circle)] for step in (-1, 0, 1)}
 
 
-def test_nodes_keep_their_distinct_colors_when_another_joins() -> None:
-    ring = ConsistentHash(["first"])
-    for number in range(19):
-        before = colors(ring)
-        ring.add_node(f"node-{number:02}")
-        assert before.items() < colors(ring).items()
-    assert len(set(colors(ring).values())) == 20
+@pytest.mark.parametrize("kind", KINDS)
+def test_nodes_keep_their_distinct_colors_when_others_come_and_go(kind: Any) -> None:
+    names = [f"node-{number}" for number in range(20)]
+    expected = colors(kind(names))
+    assert len(set(expected.values())) == 20
+    for some in (names[1:], names[::-3], names[7:8]):
+        assert colors(kind(some)).items() < expected.items()
+    crowded = colors(kind([*names, "another"]))
+    assert all(crowded.get(name, color) == color for name, color in expected.items())
+
+
+@pytest.mark.parametrize("pattern", ["cache-{}", "10.0.0.{}:6379", "localhost:700{}", "node-{:x}"])
+def test_a_short_series_of_names_has_clearly_different_colors(pattern: str) -> None:
+    ring = Rendezvous([pattern.format(number) for number in range(10, 14)])
+    channels = [bytes.fromhex(color[1:]) for color in colors(ring).values()]
+    assert min(itertools.starmap(math.dist, itertools.combinations(channels, 2))) > 50
+
+
+@pytest.mark.parametrize("count", [4, 20, 21, 30, 1000])
+def test_all_bars_have_one_scale_and_a_shortened_table_says_what_it_lists(count: int) -> None:
+    ring = ConsistentHash([f"node-{number}" for number in range(count)], replicas=8)
+    shares = ring.distribution()
+    listed = [shares.pop(name) for name, *_ in rows(ring)[:20]]
+    assert min(listed) >= max(shares.values(), default=0)
+    if shares:
+        listed.append(sum(shares.values()))
+    widths = [float(re.findall("width:(.*?)px", bar)[0]) for *_, bar in rows(ring)]
+    assert widths == pytest.approx([100 * share / max(listed) for share in listed], abs=0.01)
+    assert ("the 20 largest shares" in ring._repr_html_()) == (count > 20)
 
 
 def test_a_thousand_nodes_show_the_largest_and_sum_up_the_others() -> None:
