@@ -26,16 +26,17 @@ from typing import (
 
 from coterie import _coterie
 from coterie._base.address import safe_repr
-from coterie._base.subclassing import CONSTRUCTION_SLOTS, Call, Subclassable, constructor, overrides
 from coterie._base.system import at_fork
 from coterie._base.types import Key, Weights, checked_weight, weighed
 from coterie.balance._display import balancer_html
 from coterie.balance._overrides import (
+    Observation,
     call_done,
     call_pick,
-    counted_requests,
+    is_open,
     listed_exclusions,
-    recorded_counts,
+    observed_changes,
+    overrides,
 )
 from coterie.exceptions import ConfigError, RequestError, UnknownNodeError
 
@@ -240,9 +241,9 @@ class _SubclassLease(Lease[Backend]):
         methods = overridden_methods(balancer)
         picked = None
         if "pick" in methods:
-            with counted_requests(balancer) as counts:
+            with Observation(balancer) as changes:
                 backend = call_pick(balancer, key, listed_exclusions(exclude))
-            picked = backend, counts[backend, 1] <= counts[backend, -1]
+            picked = backend, not is_open(changes, backend)
             exclude = None
         lease = _coterie.Lease.__new__(cls, balancer, key, exclude, timeout, picked)
         lease._closed = False  # noqa: SLF001 - the new object
@@ -256,20 +257,20 @@ class _SubclassLease(Lease[Backend]):
         if (latency := self._release()) is None:
             return False
         # Another thread may have removed the backend.
-        with contextlib.suppress(UnknownNodeError), counted_requests(self._reports_to) as counts:
+        with contextlib.suppress(UnknownNodeError), Observation(self._reports_to) as changes:
             try:
                 call_done(self._reports_to, self.backend, latency, ok=ok is not False)
             finally:
-                if not counts[self.backend, -1]:
-                    self._reports_to._undo_pick(self.backend)  # noqa: SLF001 - shared within the package
+                if (self.backend, -1) not in changes:
+                    self._reports_to._abandon(self.backend, True)  # noqa: SLF001 - shared within the package
         return True
 
 
-class Balancer(Subclassable, _coterie.Balancer, Generic[Backend]):
+class Balancer(_coterie.Balancer, Generic[Backend]):
     """The base class of all balancers. Use one of its subclasses, or write one as :doc:`/balancing` shows.
 
     A copy or a pickle has the backends, weights and settings of a balancer, and the attributes that you have given it.
-    Its counters, turns and health begin anew.
+    Its counters and health begin anew. Like a balancer in a forked child, it starts at a random turn.
 
     Parameters
     ----------
@@ -294,19 +295,16 @@ class Balancer(Subclassable, _coterie.Balancer, Generic[Backend]):
     """
 
     # An object's `__dict__` stays empty if possible, because Python then finds `pick` and `done` faster.
-    __slots__ = (
-        *CONSTRUCTION_SLOTS,
-        "__dict__",
-        "__weakref__",
-        "_constructor_options",
-        "_overridden_methods",
-    )
+    __slots__ = ("__dict__", "__weakref__", "_constructor_options", "_overridden_methods", "_stack")
+    # The attributes that the constructor sets. All others belong to the user.
     _managed_attributes: ClassVar[tuple[str, ...]] = (*__slots__, "_source")
 
     # The keyword arguments for the constructor of a copy.
     _constructor_options: dict[str, Any]
     # Which of `pick` and `done` are overridden, here or in a balancer below.
     _overridden_methods: set[str]
+    # Identifies the layers that share their backends and counters.
+    _stack: object
     _weighted = True
     # The service that the balancer follows, if any.
     _source: BackendSource | None = None
@@ -316,7 +314,6 @@ class Balancer(Subclassable, _coterie.Balancer, Generic[Backend]):
         def pick(self, key: Key | None = None, *, exclude: Iterable[Backend] | None = None) -> Backend: ...
         def done(self, backend: Backend, latency: float, ok: bool = True) -> None: ...
 
-    @constructor
     def __init__(
         self,
         backends: Iterable[Backend] = (),
@@ -326,10 +323,14 @@ class Balancer(Subclassable, _coterie.Balancer, Generic[Backend]):
     ) -> None:
         self._construct_with_backends(backends, weights, clock=clock)
 
+    @classmethod
+    def _public_base(cls) -> Any:
+        """Return the class of `coterie.balance` that this one is, or derives from."""
+        return next(base for base in cls.__mro__ if base.__module__ == "coterie.balance")
+
     def _construct_policy(self, *, clock: Clock | None = None, **settings: Any) -> None:
         cls = type(self)
-        # The compiled base class selects the policy by the name of the public class.
-        policy = next(base.__name__ for base in cls.__mro__ if base.__module__ == "coterie.balance")
+        policy = cls._public_base().__name__
         own_methods = {name for name in ("pick", "done") if overrides(cls, name)}
         if policy == "Balancer":
             if "pick" not in own_methods:
@@ -349,6 +350,7 @@ class Balancer(Subclassable, _coterie.Balancer, Generic[Backend]):
             **settings,
         )
         self._overridden_methods = own_methods | methods_below
+        self._stack = object() if below is None else below._stack  # noqa: SLF001 - the same class
 
     def lease(
         self,
@@ -383,7 +385,7 @@ class Balancer(Subclassable, _coterie.Balancer, Generic[Backend]):
         """
         if timeout is not None:
             check_positive(timeout=timeout)
-        if self._deferred_call is not None or self._overridden_methods:
+        if overridden_methods(self):
             return _SubclassLease(self, key, exclude, timeout)
         return Lease(self, key, exclude, timeout)
 
@@ -485,7 +487,9 @@ class Balancer(Subclassable, _coterie.Balancer, Generic[Backend]):
     @property
     def backends(self) -> list[Backend]:
         """A copy of the backends in service, without draining ones, in order. Change them with `add` and `remove`."""
-        return [backend for backend, *_, draining, _refusal, _warmth in self._states() if not draining]
+        if _inherited and self in _inherited:
+            resume(self)
+        return self._in_service()
 
     def __len__(self) -> int:
         return len(self.backends)
@@ -497,7 +501,7 @@ class Balancer(Subclassable, _coterie.Balancer, Generic[Backend]):
         return backend in self.backends
 
     def __repr__(self) -> str:
-        count = len(self)
+        count = len(self._in_service())
         return f"{type(self).__name__}({count} backend{'' if count == 1 else 's'})"
 
     def _repr_html_(self) -> str:
@@ -506,8 +510,8 @@ class Balancer(Subclassable, _coterie.Balancer, Generic[Backend]):
 
     def _note_request(self, backend: Backend, change: int) -> None:
         """Record that the compiled `pick` has begun a request, or that `done` has ended one."""
-        if (counts := recorded_counts(self)) is not None:
-            counts[backend, change] += 1
+        if (changes := observed_changes(self)) is not None:
+            changes.append((backend, change))
 
     def _checked_weight(self, backend: Backend, weight: SupportsFloat) -> float:
         number = checked_weight(backend, weight)
@@ -528,13 +532,26 @@ class Balancer(Subclassable, _coterie.Balancer, Generic[Backend]):
         self._constructor_options = settings
         for backend, weight in weighed(backends, weights, "backend"):
             self._insert(backend, self._checked_weight(backend, weight), True)
-        self._publish()
         follow(self, backends)
 
     def __copy__(self) -> Self:
         copied = self._restored(*self._restore_arguments(copy.copy))
-        self._copy_own_attributes(copied)
+        attributes, slots = self._own_attributes()
+        for name, value in (attributes | slots).items():
+            object.__setattr__(copied, name, value)
         return copied
+
+    def __getstate__(self) -> object:
+        attributes, slots = self._own_attributes()
+        return (attributes or None, slots) if slots else attributes or None
+
+    def _own_attributes(self) -> list[dict[str, Any]]:
+        """Return the attributes that the user has set: those in ``__dict__``, and those in slots."""
+        state: Any = object.__getstate__(self)  # a pair, because this class has slots
+        return [
+            {name: value for name, value in (part or {}).items() if name not in self._managed_attributes}
+            for part in state
+        ]
 
     def __reduce__(self) -> tuple[object, ...]:
         return self._restored, self._restore_arguments(lambda below: below), self.__getstate__()
@@ -559,30 +576,35 @@ class Balancer(Subclassable, _coterie.Balancer, Generic[Backend]):
         cls, first: object, options: dict[str, Any], service: Any, verdicts: dict[Backend, str | None]
     ) -> Self:
         # Pickles refer to this method by name, so its name and the order of its parameters have to stay.
-        self = cls._allocate_unbuilt()
-        self._defer_construction(Call([first], options))
-        self._finish_construction()
+        self = _coterie.Balancer.__new__(cls)
+        cls._public_base().__init__(self, first, **options)
         for backend, refusal in verdicts.items():
             self._judge(backend, refusal)
         if service is not None and self._source is None:
             follow(self, service, [backend for backend in self.backends if backend in service])
+        self._restart()
         return self
 
 
 _following: weakref.WeakSet[Balancer[Any]] = weakref.WeakSet()
+# Those of them that have yet to resume following their service after a fork.
+_inherited: weakref.WeakSet[Balancer[Any]] = weakref.WeakSet()
 _FIRST_USES = ("pick", "lease", "stats")
 
 
 def service_of(balancer: Balancer[Backend]) -> BackendSource | None:
     """Return the service that a balancer follows, if any."""
-    balancer._finish_construction()  # noqa: SLF001 - the package's accessor for a private attribute
-    return balancer._source  # noqa: SLF001 - the same
+    return balancer._source  # noqa: SLF001 - the package's accessor for a private attribute
 
 
 def overridden_methods(balancer: Balancer[Backend]) -> set[str]:
     """Return which of `pick` and `done` a balancer, or one that it wraps, has from a subclass."""
-    balancer._finish_construction()  # noqa: SLF001 - the package's accessor for a private attribute
-    return balancer._overridden_methods  # noqa: SLF001 - the same
+    try:
+        return balancer._overridden_methods  # noqa: SLF001 - the package's accessor for a private attribute
+    except AttributeError:
+        raise TypeError(
+            "the balancer is not initialized; call super().__init__(backends) before any use of it"
+        ) from None
 
 
 def layers(balancer: Balancer[Backend] | None) -> Iterator[Balancer[Backend]]:
@@ -611,6 +633,7 @@ def resume(balancer: Balancer[Backend]) -> None:
         is_in_loop = asyncio is not None and asyncio._get_running_loop() is not None  # noqa: SLF001 - unlike the public function, it returns None without a loop
         service._resume(waits=not is_in_loop)  # noqa: SLF001 - private because only balancers call it
     # Only now, so that each use raises the error of a service that cannot be followed.
+    _inherited.discard(balancer)
     for name in _FIRST_USES:
         if getattr(vars(balancer).get(name), "func", None) is _first_use:
             vars(balancer).pop(name, None)
@@ -622,6 +645,7 @@ def _leave_parent() -> None:
     Resuming is deferred because most forked children never use the balancers.
     """
     for balancer in _following:
+        _inherited.add(balancer)
         for name in _FIRST_USES:
             vars(balancer).setdefault(name, functools.partial(_first_use, balancer, name))
 

@@ -7,7 +7,6 @@ from math import inf
 from typing import SupportsFloat
 
 from coterie._base.address import safe_repr
-from coterie._base.subclassing import built_attribute, constructor
 from coterie._base.types import Key
 from coterie.balance._balancer import (
     Backend,
@@ -31,7 +30,7 @@ class _Layer(Balancer[Backend]):
     """A layer over another balancer. Both stay usable, and share their backends and counters."""
 
     _managed_attributes = (*Balancer._managed_attributes, "_below", "_labels", "_require")  # noqa: SLF001 - the base class
-    _below: Balancer[Backend] = built_attribute()
+    _below: Balancer[Backend]
 
     @property
     def below(self) -> Balancer[Backend]:
@@ -130,7 +129,6 @@ class Healthy(_Layer[Backend]):
     'refused'
     """
 
-    @constructor
     def __init__(
         self,
         below: Balancer[Backend],
@@ -208,10 +206,9 @@ class Trusted(_Layer[Backend]):
     ['a', 'b']
     """
 
-    _require: dict[str, object] = built_attribute()
-    _labels: Callable[[Backend], Labels | None] = built_attribute()
+    _require: dict[str, object]
+    _labels: Callable[[Backend], Labels | None]
 
-    @constructor
     def __init__(
         self,
         below: Balancer[Backend],

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, SupportsFloat
 
 from coterie import _coterie
 from coterie._base.address import safe_repr
-from coterie._base.subclassing import built_attribute, constructor, overrides
 from coterie._base.types import Weights
 from coterie._base.warning import warn_caller
 from coterie.balance._balancer import Backend, Balancer, Clock, Labels, check_positive, checked_seed, follow
 from coterie.balance._layers import Healthy, Trusted
+from coterie.balance._overrides import overrides
 from coterie.exceptions import ConfigError, StoppedError
 
 if TYPE_CHECKING:
@@ -54,7 +54,6 @@ class RoundRobin(Balancer[Backend]):
 
     _weighted = False
 
-    @constructor
     def __init__(self, backends: Iterable[Backend] = (), *, clock: Clock | None = None) -> None:
         self._construct_with_backends(backends, None, clock=clock)
 
@@ -106,7 +105,6 @@ class Random(Balancer[Backend]):
 
     _weighted = False
 
-    @constructor
     def __init__(
         self, backends: Iterable[Backend] = (), *, seed: int | None = None, clock: Clock | None = None
     ) -> None:
@@ -142,7 +140,6 @@ class WeightedRandom(Balancer[Backend]):
     True
     """
 
-    @constructor
     def __init__(
         self,
         backends: Iterable[Backend] = (),
@@ -207,7 +204,6 @@ class PowerOfTwoChoices(Balancer[Backend]):
     ['a', 'b']
     """
 
-    @constructor
     def __init__(
         self,
         backends: Iterable[Backend] = (),
@@ -250,7 +246,6 @@ class PeakEwma(Balancer[Backend]):
     True
     """
 
-    @constructor
     def __init__(
         self,
         backends: Iterable[Backend] = (),
@@ -299,15 +294,14 @@ class Hashed(Balancer[Backend]):
     """
 
     _managed_attributes = (*Balancer._managed_attributes, "_ring")  # noqa: SLF001 - the base class
-    _ring: Ring[Backend] = built_attribute()
+    _ring: Ring[Backend]
 
-    @constructor
     def __init__(self, ring: Ring[Backend], *, clock: Clock | None = None) -> None:
         if not isinstance(ring, _coterie.Ring):
             raise TypeError(f"ring is {safe_repr(ring)}; pass a ring, as in Hashed(ConsistentHash(backends))")
         if overrides(type(ring), "get"):
-            warn_caller(
-                f"{type(ring).__name__} overrides get, which a Hashed balancer does not call; "
+            raise TypeError(
+                f"{type(ring).__name__} overrides get, which a Hashed balancer cannot call; "
                 "override the balancer's pick instead"
             )
         # Copy the ring, so that the caller cannot add backends for which the balancer has no counters.
@@ -362,10 +356,12 @@ class Hashed(Balancer[Backend]):
             )
         with self._changes:
             if weighted:
-                # A ring cannot change a weight in place, so remove the node and add it again. `pick` uses the
-                # old placement until `_place` runs, so it never sees the ring without the node.
-                self._ring.remove_node(backend)
-                self._ring.add_node(backend, weight)
+                # A ring cannot change a weight in place, so remove the node and add it again. Use a copy, because the
+                # ring may refuse the weight.
+                ring = self._ring.copy()
+                ring.remove_node(backend)
+                ring.add_node(backend, weight)
+                self._ring = ring
             self._weigh(backend, weight)
             self._place(self._ring)
 

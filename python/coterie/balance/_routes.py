@@ -14,11 +14,10 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 
 from coterie._base.address import safe_repr, split_origin
 from coterie._base.exports import public
-from coterie._base.subclassing import overrides
 from coterie._base.system import refuse_on_windows
-from coterie._base.warning import warn_caller
 from coterie.balance._attempts import FAILURES
 from coterie.balance._balancer import Balancer, follow, layers, resume, service_of
+from coterie.balance._overrides import overrides
 from coterie.balance._policies import Hashed, LeastConnections
 from coterie.exceptions import ConfigError
 from coterie.ring import Maglev
@@ -195,9 +194,9 @@ def _balancer(backends: Balancer[str] | Iterable[str], *, is_keyed: bool) -> Bal
                 "steer the choice with weights, Trusted, `routes` or `sticky`"
             )
         if overrides(type(layer), "done"):
-            warn_caller(
+            raise ConfigError(
                 f"{type(layer).__name__} overrides done, which a proxy cannot call, because it runs without the "
-                "interpreter; read the balancer's stats() instead"
+                "interpreter; pass a balancer that does not override it, and read its stats()"
             )
     for backend in balancer.backends:
         try:

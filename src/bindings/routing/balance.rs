@@ -9,7 +9,7 @@ mod lease;
 mod proxy;
 mod shared;
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -24,10 +24,11 @@ use coterie_net::descriptors::forks;
 use identities::Identities;
 pub(crate) use lease::PyLease;
 pub(crate) use proxy::PyProxy;
+use pyo3::exceptions::PyTypeError;
 use pyo3::gc::{PyTraverseError, PyVisit};
 use pyo3::prelude::*;
-use pyo3::types::{PyDict, PyString};
-use shared::{new_lock, random_seed};
+use pyo3::types::{PyDict, PyString, PyTuple};
+use shared::{new_lock, random_seed, unknown_backend};
 
 use super::ring::PyRing;
 use super::{safe_repr, without_password};
@@ -61,9 +62,9 @@ struct BalancerLayer {
 
 /// The state that a balancer and all layers over it share.
 struct SharedBalancer {
-    /// The number of times that `fast` was replaced.
+    /// The number of times that `fast` was discarded.
     version: AtomicU64,
-    /// A snapshot for lock-free picks; `None` if the policy needs a lock.
+    /// A snapshot for lock-free picks; `None` if the policy needs a lock, and from a change until the next pick.
     fast: ArcSwapOption<FastBalancer>,
     inner: Mutex<BalancerTable>,
     /// A Python dict that maps each backend to its slot, or to [`NOWHERE`] while the backend is being added.
@@ -75,10 +76,12 @@ struct SharedBalancer {
     changes: ArcSwap<(u32, Py<PyAny>)>,
     /// `None` if the policy does not use keys. Otherwise, whether its ring reduces integer keys modulo 2^64.
     keyed: Option<bool>,
-    /// The process's fork count when the policy's RNG was seeded. `None` for a user-supplied seed or a hash ring.
-    seeded_in: Option<AtomicU64>,
-    /// Whether `pick` and `done` report to Python each request that they count. See `_observe`.
-    is_observed: AtomicBool,
+    /// The fork count of the process that has last used the balancer.
+    forks: AtomicU64,
+    /// Whether the user chose the seed.
+    is_seeded: bool,
+    /// While this is above 0, `pick` and `done` report to Python each request that they count. See `_observe`.
+    observers: AtomicU64,
 }
 
 /// A snapshot of the table, with everything that a lock-free pick needs.
@@ -122,7 +125,8 @@ type BackendState = (Py<PyAny>, f64, u64, u64, u64, Option<f64>, bool, Option<St
 impl PyBalancer {
     /// Create a balancer that has yet to be built by `_compile_policy`.
     #[new]
-    fn new() -> PyResult<Self> {
+    #[pyo3(signature = (*_args, **_options))]
+    fn new(_args: &Bound<'_, PyTuple>, _options: Option<&Bound<'_, PyDict>>) -> PyResult<Self> {
         Ok(Self { layer: OnceLock::new() })
     }
 
@@ -149,7 +153,7 @@ impl PyBalancer {
         delegates_pick: bool,
         delegates_done: bool,
     ) -> PyResult<()> {
-        let seeded_in = (seed.is_none() && ring.is_none()).then(|| AtomicU64::new(forks()));
+        let is_seeded = seed.is_some();
         let seed = seed.map_or_else(|| random_seed(py), Ok)?;
         if let Some(below) = below {
             let healthy = health.map(|given| healthy(given, seed)).transpose()?;
@@ -182,8 +186,9 @@ impl PyBalancer {
             clock: clock.map_or_else(OnceLock::new, OnceLock::from),
             changes: ArcSwap::from_pointee(new_lock(py)?),
             keyed,
-            seeded_in,
-            is_observed: AtomicBool::new(false),
+            forks: AtomicU64::new(forks()),
+            is_seeded,
+            observers: AtomicU64::new(0),
         };
         self.set(BalancerLayer {
             shared: Arc::new(shared),
@@ -285,13 +290,14 @@ impl PyBalancer {
             this.record_health(backend, outcome)?;
             return slf.call_method1("_report_below", (backend, latency.as_secs_f64(), ok)).map(drop);
         }
-        this.done_locked(backend, outcome)?;
-        this.note(slf, backend, -1)
+        if this.done_locked(backend, outcome)? { this.note(slf, backend, -1) } else { Ok(()) }
     }
 
-    /// From now on, call `_note_request` whenever `pick` begins a request or `done` ends one, in any layer.
-    fn _observe(slf: &Bound<'_, Self>) -> PyResult<()> {
-        Self::built(slf)?.shared.is_observed.store(true, Ordering::Relaxed);
+    /// Add or remove an observer. While there is one, `_note_request` is called whenever `pick` begins a request or
+    /// `done` ends one, in any layer.
+    fn _observe(slf: &Bound<'_, Self>, is_starting: bool) -> PyResult<()> {
+        let change = if is_starting { AtomicU64::fetch_add } else { AtomicU64::fetch_sub };
+        change(&Self::built(slf)?.shared.observers, 1, Ordering::Relaxed);
         Ok(())
     }
 
@@ -307,9 +313,31 @@ impl PyBalancer {
         Ok(backend)
     }
 
-    /// End a request without an outcome.
-    fn _undo_pick(slf: &Bound<'_, Self>, backend: &Bound<'_, PyAny>) -> PyResult<()> {
-        Self::built(slf)?.done_locked(backend, RequestOutcome::Abandoned(Duration::ZERO))
+    /// End a request without an outcome. If `awaits_report`, a later `done` adds only the outcome.
+    fn _abandon(slf: &Bound<'_, Self>, backend: &Bound<'_, PyAny>, awaits_report: bool) -> PyResult<()> {
+        let this = Self::built(slf)?;
+        let now = this.now(slf.py())?;
+        let end = |balancer: &mut balance::Balancer, slot| {
+            if awaits_report {
+                balancer.end_unreported(now, slot);
+            } else {
+                balancer.done(now, slot, RequestOutcome::Abandoned(Duration::ZERO), &this.view);
+            }
+        };
+        this.with_slot(backend, end).map(drop)
+    }
+
+    /// Start at a random turn, as a copy does.
+    fn _restart(slf: &Bound<'_, Self>, py: Python<'_>) -> PyResult<()> {
+        let draw = random_seed(py)?;
+        Self::built(slf)?.shared.reporting(py, |inner| inner.balancer.restart(draw))
+    }
+
+    /// Return the backends in service.
+    fn _in_service(slf: &Bound<'_, Self>, py: Python<'_>) -> PyResult<Vec<Py<PyAny>>> {
+        Self::built(slf)?.shared.locked(py, |inner| {
+            inner.balancer.active().iter().filter_map(|&slot| inner.backend(py, slot)).collect()
+        })
     }
 
     /// Return the backends that the layers keep from the next request.
@@ -363,7 +391,7 @@ impl PyBalancer {
                 let text = safe_repr(backend)?;
                 return Err(errors::config(format!("backend {text} is already in this balancer")));
             }
-            return shared.publish(py);
+            return shared.invalidate(py);
         }
         // A proxy shows this address in its logs and answers. It cannot dial one that has a password anyway.
         let address = match backend.cast::<PyString>().ok().and_then(|text| text.to_str().ok()) {
@@ -381,14 +409,7 @@ impl PyBalancer {
             slot
         })?;
         slots.set_item(backend, slot)?;
-        // For the initial backends, the lock-free snapshot is published only once, after the last one is added.
-        if first { Ok(()) } else { shared.publish(py) }
-    }
-
-    /// Make the initial backends visible to lock-free picks.
-    fn _publish(slf: &Bound<'_, Self>, py: Python<'_>) -> PyResult<()> {
-        let this = Self::built(slf)?;
-        this.shared.publish(py)
+        shared.invalidate(py)
     }
 
     /// Change the weight of a backend.
@@ -402,7 +423,7 @@ impl PyBalancer {
         let _changing = this.shared.changing(py)?;
         let slot = this.shared.slot(py, backend)?;
         this.shared.locked(py, |inner| inner.balancer.weigh(slot, weight))?;
-        this.shared.publish(py)
+        this.shared.invalidate(py)
     }
 
     /// Remove a backend at once or, if `drain` is true, after its last request has ended.
@@ -417,8 +438,8 @@ impl PyBalancer {
         let _changing = shared.changing(py)?;
         let slot = shared.slot(py, backend)?;
         shared.locked(py, |inner| inner.balancer.drain(slot))?;
-        // Publish a new snapshot first, so that no lock-free pick can choose the backend after it is removed.
-        shared.publish(py)?;
+        // Discard the snapshot first, so that no lock-free pick can choose the backend after it is removed.
+        shared.invalidate(py)?;
         let remove = if drain { balance::Balancer::remove_if_drained } else { balance::Balancer::drop_now };
         shared.locked(py, |inner| remove(&mut inner.balancer, slot))?;
         shared.report(py)
@@ -433,7 +454,7 @@ impl PyBalancer {
         let slots = nodes.iter().map(|node| table.get_item(node)?.map_or(Ok(NOWHERE), |slot| slot.extract()));
         let slots = slots.collect::<PyResult<_>>()?;
         this.shared.locked(py, |inner| inner.balancer.policy.set_ring(RingBackends { ring, slots }))?;
-        this.shared.publish(py)
+        this.shared.invalidate(py)
     }
 
     /// Record in the `Trusted` layer why a backend does not satisfy the layer's policy. `refusal` is None if the
@@ -453,6 +474,7 @@ impl PyBalancer {
     /// Return the state of each backend.
     fn _states(slf: &Bound<'_, Self>, py: Python<'_>) -> PyResult<Vec<BackendState>> {
         let this = Self::built(slf)?;
+        this.shared.reseed_after_fork(py)?;
         let now = this.shared.now(py)?;
         let states = this.shared.locked(py, |inner| {
             inner.balancer.expire(now, &this.view);
@@ -515,26 +537,21 @@ impl PyBalancer {
 }
 
 impl PyBalancer {
-    /// Returns the balancer of a Python object. A subclass may use a balancer before it has called
-    /// `Balancer.__init__`, or never call it. Python then builds the balancer from the arguments of the class.
+    /// Returns the balancer of a Python object, or an error if `Balancer.__init__` has not run.
     #[inline]
     fn built<'a>(object: &'a Bound<'_, Self>) -> PyResult<&'a BalancerLayer> {
-        if let Some(layer) = object.get().layer.get() {
-            return Ok(layer);
-        }
-        object.call_method0("_finish_construction")?;
-        object
-            .get()
-            .layer
-            .get()
-            .ok_or_else(|| errors::config("the balancer could not be built; create another one"))
+        object.get().layer.get().ok_or_else(|| {
+            PyTypeError::new_err(
+                "the balancer is not initialized; call super().__init__(backends) before any use of it",
+            )
+        })
     }
 
     fn set(&self, layer: BalancerLayer) -> PyResult<()> {
         self.layer.set(layer).map_err(|_| {
             errors::config(
-                "the balancer has its backends already; call super().__init__(backends) once, before any use of \
-                 the balancer, and change it with add() and remove()",
+                "the balancer has its backends already; call super().__init__(backends) once, and change it \
+                 with add() and remove()",
             )
         })
     }
@@ -583,7 +600,7 @@ impl BalancerLayer {
     /// Reports a change in the number of a backend's open requests, if the balancer is observed.
     #[inline]
     fn note(&self, object: &Bound<'_, PyBalancer>, backend: &Bound<'_, PyAny>, change: i8) -> PyResult<()> {
-        if self.shared.is_observed.load(Ordering::Relaxed) {
+        if self.shared.observers.load(Ordering::Relaxed) > 0 {
             object.call_method1("_note_request", (backend, change))?;
         }
         Ok(())
@@ -645,30 +662,43 @@ impl BalancerLayer {
         let Some(below) = &self.below else { return Ok(()) };
         let view = self.view.above(&PyBalancer::built(below.bind(py))?.view);
         let now = self.now(py)?;
-        let changing = self.shared.changing(py)?;
-        let slot = self.shared.slot(py, backend)?;
-        self.shared.locked(py, |inner| inner.balancer.record_health(now, slot, outcome, &view))?;
-        drop(changing);
-        self.shared.report(py)
+        self.with_slot(backend, |balancer, slot| balancer.record_health(now, slot, outcome, &view)).map(drop)
     }
 
-    fn done_locked(&self, backend: &Bound<'_, PyAny>, outcome: RequestOutcome) -> PyResult<()> {
+    /// Records an outcome, and returns whether that has ended a request.
+    fn done_locked(&self, backend: &Bound<'_, PyAny>, outcome: RequestOutcome) -> PyResult<bool> {
+        let py = backend.py();
+        let now = self.now(py)?;
+        match self.with_slot(backend, |balancer, slot| balancer.report(now, slot, outcome, &self.view))? {
+            Some(has_ended) => Ok(has_ended),
+            None if self.shared.locked(py, |inner| inner.balancer.discard_report())? => Ok(false),
+            None => Err(unknown_backend(backend)?),
+        }
+    }
+
+    /// Calls `body` under the lock, with the slot of `backend`. Returns `None` if there is no such backend.
+    #[inline]
+    fn with_slot<R>(
+        &self,
+        backend: &Bound<'_, PyAny>,
+        body: impl Fn(&mut balance::Balancer, BackendIndex) -> R,
+    ) -> PyResult<Option<R>> {
         let py = backend.py();
         let shared = &self.shared;
-        let now = self.now(py)?;
-        let done = |inner: &mut BalancerTable, slot| inner.balancer.done(now, slot, outcome, &self.view);
-        let by_identity =
-            |inner: &mut BalancerTable| inner.identities.find(backend.as_ptr()).map(|slot| done(inner, slot));
-        if shared.reporting(py, by_identity)?.is_some() {
-            return Ok(());
+        let by_identity = |inner: &mut BalancerTable| {
+            inner.identities.find(backend.as_ptr()).map(|slot| body(&mut inner.balancer, slot))
+        };
+        if let Some(result) = shared.reporting(py, by_identity)? {
+            return Ok(Some(result));
         }
         // The lookup by identity failed, so look `backend` up by equality. The `changing` lock prevents the
         // slot from being reused before the counters are updated.
         let changing = shared.changing(py)?;
-        let slot = shared.slot(py, backend)?;
-        shared.locked(py, |inner| done(inner, slot))?;
+        let Some(slot) = shared.find(py, backend)? else { return Ok(None) };
+        let result = shared.locked(py, |inner| body(&mut inner.balancer, slot))?;
         drop(changing);
-        shared.report(py)
+        shared.report(py)?;
+        Ok(Some(result))
     }
 
     /// Counts the end of a request without a lock. Returns false if that is not possible.
@@ -682,6 +712,9 @@ impl BalancerLayer {
         // to `done_locked`, which can remove the backend.
         let Some(slot) = fast.identities.find(backend.as_ptr()) else { return Ok(false) };
         let Some((_, counters)) = &fast.members[slot as usize] else { return Ok(false) };
+        if counters.awaits_report() {
+            return Ok(false);
+        }
         counters.end(outcome);
         // If another thread has started to drain the backend meanwhile, that thread may have seen this request as still
         // open. In that case this thread has to remove the backend.

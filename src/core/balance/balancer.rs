@@ -116,6 +116,8 @@ pub struct RequestCounters {
     picks: AtomicU64,
     ends: AtomicU64,
     failures: AtomicU64,
+    /// The number of requests that have ended, but whose outcome may still be reported.
+    unreported: AtomicU64,
 }
 
 impl RequestCounters {
@@ -136,6 +138,12 @@ impl RequestCounters {
             // `Relaxed` is enough, because only statistics read this counter.
             self.failures.fetch_add(1, Ordering::Relaxed);
         }
+    }
+
+    /// Returns whether the next report is for a request that has already ended. See [`Balancer::report`].
+    #[inline]
+    pub fn awaits_report(&self) -> bool {
+        self.unreported.load(Ordering::Relaxed) > 0
     }
 
     /// Returns the number of requests that have not ended. It never falls below zero, even if `done` is
@@ -210,6 +218,8 @@ pub struct Balancer {
     /// The slot and the start time of each lease, in the order in which the leases expire.
     leases: BTreeMap<OpenRequestId, OpenRequest>,
     leases_begun: u64,
+    /// The number of outcomes that may still be reported for backends that are gone.
+    unreported_gone: u64,
     /// The latest time that any caller has passed in.
     now: Instant,
     events: Vec<BalancerEvent>,
@@ -230,6 +240,7 @@ impl Balancer {
             healthy: Vec::new(),
             leases: BTreeMap::new(),
             leases_begun: 0,
+            unreported_gone: 0,
             now: Instant::ZERO,
             events: Vec::new(),
             candidates: Vec::new(),
@@ -283,7 +294,8 @@ impl Balancer {
         // to the old backend.
         let count = self.backends.len() as BackendIndex;
         let is_free = |slot: &BackendIndex| self.backend(*slot).is_none() && !self.gone.contains(slot);
-        let slot = (0..count).find(is_free).unwrap_or(count);
+        let is_full = self.active.len() == self.backends.len();
+        let slot = if is_full { count } else { (0..count).find(is_free).unwrap_or(count) };
         *cell(&mut self.backends, slot) = Some(Backend { weight, draining: false, counters: Arc::default() });
         self.activate(now, slot, weight, first);
         slot
@@ -384,6 +396,63 @@ impl Balancer {
         }
     }
 
+    /// Ends a request whose outcome may be passed to [`Balancer::report`] later.
+    pub fn end_unreported(&mut self, now: Instant, slot: BackendIndex) {
+        if let Some(backend) = self.backend(slot) {
+            backend.counters.unreported.fetch_add(1, Ordering::Relaxed);
+        }
+        self.done(now, slot, RequestOutcome::Abandoned(Duration::ZERO), &LayerView::default());
+    }
+
+    /// Like [`Balancer::done`], but only records the outcome if [`Balancer::end_unreported`] has already ended the
+    /// request. Returns whether this call has ended a request.
+    #[inline]
+    pub fn report(
+        &mut self,
+        now: Instant,
+        slot: BackendIndex,
+        outcome: RequestOutcome,
+        view: &LayerView,
+    ) -> bool {
+        let Some(Backend { counters, .. }) = self.backend(slot).filter(|it| it.counters.awaits_report())
+        else {
+            self.done(now, slot, outcome, view);
+            return true;
+        };
+        counters.unreported.fetch_sub(1, Ordering::Relaxed);
+        counters.failures.fetch_add(matches!(outcome, RequestOutcome::Failed(_)).into(), Ordering::Relaxed);
+        // The policy's `done` lowers the load, so raise it first.
+        self.policy.charge(slot);
+        self.policy.done(now, slot, outcome);
+        self.record_health(now, slot, outcome, view);
+        false
+    }
+
+    /// Discards a late report for a backend that is gone. Returns false if no such report is expected.
+    pub fn discard_report(&mut self) -> bool {
+        let is_expected = self.unreported_gone > 0;
+        self.unreported_gone -= u64::from(is_expected);
+        is_expected
+    }
+
+    /// Makes this a copy that balances independently: it has no open requests, and starts at the turn that the random
+    /// number `draw` selects.
+    pub fn restart(&mut self, draw: u64) {
+        self.leases.clear();
+        for slot in 0..self.backends.len() as BackendIndex {
+            if let Some(Backend { counters, .. }) = self.backend(slot) {
+                counters.ends.store(counters.picks.load(Ordering::SeqCst), Ordering::SeqCst);
+            }
+            self.remove_if_drained(slot);
+        }
+        self.policy.restart(draw);
+    }
+
+    /// Returns the slots of the backends in service, in the order in which they were added.
+    pub fn active(&self) -> &[BackendIndex] {
+        &self.active
+    }
+
     /// Tells the `Healthy` layers of `view` how a request has ended. [`Balancer::done`] includes this step.
     pub fn record_health(
         &mut self,
@@ -413,6 +482,7 @@ impl Balancer {
     pub fn count(&mut self, slot: BackendIndex) {
         if let Some(backend) = self.backend(slot) {
             backend.counters.begin();
+            self.policy.charge(slot);
         }
     }
 
@@ -582,7 +652,8 @@ impl Balancer {
     }
 
     fn forget(&mut self, slot: BackendIndex) {
-        if self.backends.get_mut(slot as usize).and_then(Option::take).is_some() {
+        if let Some(backend) = self.backends.get_mut(slot as usize).and_then(Option::take) {
+            self.unreported_gone += backend.counters.unreported.load(Ordering::Relaxed);
             self.policy.forget(slot);
             self.gone.push(slot);
         }

@@ -88,10 +88,18 @@ impl Policy for BoundedHashed {
     fn pick(&mut self, request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex> {
         let slot = first_candidate(&self.ring, request.key?, &self.slots, candidates)?;
         // Avoid `BoundedLoad::acquire`: it adds the load to the key's owner, which may not be the chosen node.
+        self.charge(slot);
+        Some(slot)
+    }
+
+    fn charge(&mut self, slot: BackendIndex) {
         if let Some(position) = self.position(slot) {
             self.ring.charge(position);
         }
-        Some(slot)
+    }
+
+    fn restart(&mut self, _draw: u64) {
+        self.ring.set_loads(vec![0; self.slots.len()]);
     }
 
     fn done(&mut self, _now: Instant, slot: BackendIndex, _outcome: RequestOutcome) {

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use super::BackendIndex;
 use super::policy::{BackendRequest, Policy, RequestOutcome, cell};
-use crate::base::random::Random;
+use crate::base::random::{Random, unit};
 use crate::base::time::Instant;
 
 /// Chooses the backend with the fewest open requests relative to its weight. Ties are broken round-robin; idle backends
@@ -83,8 +83,7 @@ impl LeastConnections {
             self.turn = self.turn.max(open.turn);
             open.turn = self.turn + open.inverse_weight;
         }
-        open.count += 1;
-        self.recount(slot);
+        self.charge(slot);
     }
 
     #[inline]
@@ -95,6 +94,14 @@ impl LeastConnections {
         self.recount(slot);
     }
 
+    fn clear_loads(&mut self) {
+        self.failed.clear();
+        for (open, next_load) in self.open.iter_mut().zip(&mut self.next_load) {
+            open.count = 0;
+            *next_load = open.inverse_weight;
+        }
+    }
+
     #[inline]
     fn recount(&mut self, slot: BackendIndex) {
         let open = &self.open[slot as usize];
@@ -103,6 +110,20 @@ impl LeastConnections {
 }
 
 impl Policy for LeastConnections {
+    fn restart(&mut self, draw: u64) {
+        self.clear_loads();
+        let mut random = Random::new(draw);
+        // With exponentially distributed delays, a backend comes first with a probability in proportion to its weight.
+        for open in &mut self.open {
+            open.turn = self.turn - libm::log(1.0 - unit(random.word())) * open.inverse_weight;
+        }
+    }
+
+    fn charge(&mut self, slot: BackendIndex) {
+        self.open[slot as usize].count += 1;
+        self.recount(slot);
+    }
+
     fn weigh(&mut self, slot: BackendIndex, weight: f64) {
         cell(&mut self.open, slot).inverse_weight = 1.0 / weight;
         cell(&mut self.next_load, slot);
@@ -193,6 +214,14 @@ pub(super) fn pair(random: &mut Random, candidates: &[BackendIndex]) -> (Backend
 }
 
 impl Policy for TwoChoices {
+    fn restart(&mut self, _draw: u64) {
+        self.load.clear_loads();
+    }
+
+    fn charge(&mut self, slot: BackendIndex) {
+        self.load.charge(slot);
+    }
+
     fn reseed(&mut self, seed: u64) {
         self.random = Random::new(seed);
     }

@@ -66,6 +66,16 @@ impl PeakEwma {
 }
 
 impl Policy for PeakEwma {
+    fn restart(&mut self, _draw: u64) {
+        for expectation in &mut self.slots {
+            expectation.open = 0;
+        }
+    }
+
+    fn charge(&mut self, slot: BackendIndex) {
+        self.slots[slot as usize].open += 1;
+    }
+
     fn reseed(&mut self, seed: u64) {
         self.random = Random::new(seed);
     }
@@ -82,7 +92,7 @@ impl Policy for PeakEwma {
         let (first, second) = pair(&mut self.random, candidates);
         let chosen =
             if self.cost(request.now, second) < self.cost(request.now, first) { second } else { first };
-        self.slots[chosen as usize].open += 1;
+        self.charge(chosen);
         Some(chosen)
     }
 

@@ -46,6 +46,9 @@ pub trait Policy: Debug + Send {
     /// `None` if the request lacks the key that the policy needs.
     fn pick(&mut self, request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex>;
 
+    /// Records an open request on `slot`, which this policy has not picked.
+    fn charge(&mut self, _slot: BackendIndex) {}
+
     /// Records the end of a request that was picked for `slot`.
     fn done(&mut self, _now: Instant, _slot: BackendIndex, _outcome: RequestOutcome) {}
 
@@ -54,6 +57,9 @@ pub trait Policy: Debug + Send {
 
     /// Reseeds the policy's random choices, if it makes any.
     fn reseed(&mut self, _seed: u64) {}
+
+    /// Forgets all open requests. A policy that takes turns moves to the turn that the random number `draw` selects.
+    fn restart(&mut self, _draw: u64) {}
 
     /// Returns whether `pick` and `done` use the time.
     fn timed(&self) -> bool {

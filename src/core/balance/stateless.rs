@@ -21,6 +21,9 @@ pub trait Stateless: Debug + Send + Sync {
     /// Like [`Policy::reseed`], but affects all clones of the policy.
     fn reseed(&self, _seed: u64) {}
 
+    /// Like [`Policy::restart`], but affects all clones of the policy.
+    fn restart(&self, _draw: u64) {}
+
     /// Chooses one of `candidates`. Returns `None` if the request lacks the key that the policy needs.
     fn pick(&self, request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex>;
 }
@@ -41,6 +44,9 @@ impl<S: Stateless + Clone + 'static> Policy for S {
     fn reseed(&mut self, seed: u64) {
         Stateless::reseed(self, seed);
     }
+    fn restart(&mut self, draw: u64) {
+        Stateless::restart(self, draw);
+    }
     fn stateless(&self) -> Option<Arc<dyn Stateless>> {
         Some(Arc::new(self.clone()))
     }
@@ -53,6 +59,11 @@ pub struct RoundRobin {
 }
 
 impl Stateless for RoundRobin {
+    fn restart(&self, draw: u64) {
+        // 31 bits, so that the turn does not wrap around soon.
+        self.turn.store(draw >> 33, Ordering::Relaxed);
+    }
+
     #[inline]
     fn pick(&self, _request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex> {
         let turn = self.turn.fetch_add(1, Ordering::Relaxed);

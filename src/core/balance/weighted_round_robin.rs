@@ -30,6 +30,23 @@ impl Policy for WeightedRoundRobin {
         *cell(&mut self.standings, slot) = BackendTurn::default();
     }
 
+    fn restart(&mut self, draw: u64) {
+        // Skip a random number of picks at once: each backend has had its share of them, rounded down, and the
+        // remaining picks have gone to the backends with the largest remainders.
+        let picks = (draw >> 40) as f64;
+        let total: f64 = self.standings.iter().map(|standing| standing.weight).sum();
+        let mut ranking: Vec<_> =
+            self.standings.iter_mut().filter(|standing| standing.weight > 0.0).collect();
+        for standing in &mut ranking {
+            standing.current = picks * standing.weight % total;
+        }
+        let remaining = ranking.iter().map(|standing| standing.current / total).sum::<f64>().round();
+        ranking.sort_by(|one, other| other.current.total_cmp(&one.current));
+        for standing in ranking.into_iter().take(remaining as usize) {
+            standing.current -= total;
+        }
+    }
+
     fn pick(&mut self, _request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex> {
         let mut total = 0.0;
         let mut highest = f64::NEG_INFINITY;

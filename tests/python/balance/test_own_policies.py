@@ -64,8 +64,8 @@ def test_an_own_pick_and_done_count_each_lease_once_and_drain(
     base: Any, depth: int, *, pick_calls_base: bool, done_calls_base: bool
 ) -> None:
     class Own(base):
-        def pick(self):
-            return super().pick() if pick_calls_base else "a"
+        def pick(self, key=None, *, exclude=None):
+            return super().pick(key, exclude=exclude) if pick_calls_base else "a"
 
         def done(self, backend, latency, ok=True):
             if done_calls_base:
@@ -129,11 +129,11 @@ def test_a_lease_is_counted_if_the_policy_asks_another_balancer() -> None:
     inner.lease().close()
 
     class Outer(RoundRobin):
-        def pick(self):
-            return inner.pick()
+        def pick(self, key=None, *, exclude=None):
+            return inner.pick(key, exclude=exclude)
 
-        def done(self, backend, latency):
-            inner.done(backend, latency)
+        def done(self, backend, latency, ok=True):
+            inner.done(backend, latency, ok)
 
     balancer = Outer(["a"])
     with balancer.lease():
@@ -141,14 +141,16 @@ def test_a_lease_is_counted_if_the_policy_asks_another_balancer() -> None:
     assert balancer.stats().in_flight == inner.stats().in_flight == 0
 
 
-def test_a_replaced_choice_does_not_end_the_request_of_another_lease() -> None:
+def test_a_refused_choice_does_not_end_the_request_of_another_lease() -> None:
     class Fixed(RoundRobin):
-        def pick(self):
+        def pick(self, *_, **_options):
             return "a"
 
     balancer = Fixed(["a", "b"])
-    with balancer.lease(), pytest.warns(RuntimeWarning, match="must not get"), balancer.lease(exclude=["a"]):
-        assert [each.in_flight for each in balancer.stats().backends.values()] == [1, 1]
+    with balancer.lease():
+        with pytest.raises(coterie.ConfigError, match="must not get"):
+            balancer.lease(exclude=["a"])
+        assert [each.in_flight for each in balancer.stats().backends.values()] == [1, 0]
 
 
 @pytest.mark.parametrize("depth", [0, 1, 2])
@@ -183,20 +185,20 @@ def test_a_layer_ejects_a_backend_whose_policy_overrides_done() -> None:
 
 
 @pytest.mark.parametrize("choice", ["a", "http://a"])
-def test_a_choice_that_may_not_serve_is_replaced_with_a_warning(choice: str) -> None:
+def test_a_choice_that_may_not_serve_is_refused(choice: str) -> None:
     class Fixed(RoundRobin):
-        def pick(self):
+        def pick(self, *_, **_options):
             return choice
 
     balancer = Trusted(Fixed(["a", "b"]), require={"tls": True}, labels={"b": {"tls": True}})
-    with pytest.warns(RuntimeWarning, match="built-in policy chooses"), balancer.lease() as backend:
-        assert backend == "b"
+    with pytest.raises(coterie.ConfigError, match="not in exclude"):
+        balancer.lease()
     assert balancer.stats().in_flight == 0
 
 
 def test_a_pick_may_take_a_lease_itself() -> None:
     class Closed(RoundRobin):
-        def pick(self):
+        def pick(self, *_, **_options):
             with self.lease() as backend:
                 return backend
 
@@ -204,31 +206,91 @@ def test_a_pick_may_take_a_lease_itself() -> None:
     assert [balancer.pick() for _ in range(3)] == ["a", "b", "a"]
 
 
-def test_subclasses_for_earlier_releases_are_built_as_they_were() -> None:
-    class WithNew(RoundRobin):
-        def __new__(cls, text):
-            return super().__new__(cls, text.split())
-
-    class WithoutSuper(Healthy):
-        def __init__(self, _below, **_):
-            self.first = self.below.pick()
-
-    class WithEmptySuper(RoundRobin):
-        def __init__(self, _backends):
+def test_only_the_call_of_init_gives_the_backends() -> None:
+    class Careful(RoundRobin):
+        def __init__(self, banned):
             super().__init__()
+            self.banned = banned
 
-    assert WithNew("a b").backends == WithEmptySuper(iter("ab")).backends == ["a", "b"]
-    assert WithoutSuper(RoundRobin(["a", "b"]), slow_start=1).first == "a"
+    assert Careful(["bad"]).backends == []
 
 
-def test_a_balancer_that_was_used_cannot_be_built_again() -> None:
-    class Early(RoundRobin):
+@pytest.mark.parametrize("use", [len, Balancer.pick, Balancer.lease, Balancer.stats, Healthy, copy.copy])
+def test_a_balancer_without_init_names_the_remedy(use: Any) -> None:
+    class Unbuilt(RoundRobin):
         def __init__(self, backends):
-            self.count = len(self)
-            super().__init__(backends)
+            self.given = backends
 
-    with pytest.raises(coterie.ConfigError, match="before any use"):
-        Early(["a"])
+    with pytest.raises(TypeError, match=r"super\(\).__init__"):
+        use(Unbuilt(["a"]))
+
+
+def test_a_method_with_another_signature_is_an_error_that_leaves_no_request_open() -> None:
+    class Regional(RoundRobin):
+        def pick(self, *, region):
+            return region
+
+    class Short(RoundRobin):
+        def done(self, backend):
+            super().done(backend, 0)
+
+    for balancer, signature in (Regional(["a"]), "exclude=None"), (Short(["a"]), "ok=True"):
+        with pytest.raises(TypeError, match=signature):
+            balancer.lease().close()
+        assert balancer.stats().in_flight == 0
+
+
+class Late:
+    def done(self, backend, latency, ok=True):
+        vars(self).setdefault("reports", []).append((backend, latency, ok))
+
+    def flush(self):
+        while self.reports:
+            super().done(*self.reports.pop())
+
+
+@pytest.mark.parametrize("base", [RoundRobin, LeastConnections, balance.PeakEwma])
+@pytest.mark.parametrize("depth", [0, 1])
+def test_a_late_done_adds_only_the_outcome(base: Any, depth: int) -> None:
+    policy = type("Batching", (Late, base), {})(["a"])
+    balancer = Healthy(policy) if depth else policy
+    with balancer.lease():
+        fail(balancer)
+        policy.flush()
+        balancer.remove("a")
+        stats = balancer.stats().backends["a"]
+        assert (stats.picks, stats.in_flight, stats.failures, stats.state) == (2, 1, 1, "draining")
+    assert balancer.stats().backends == {}
+    policy.flush()
+    with pytest.raises(coterie.UnknownNodeError):
+        base.done(policy, "a", 0.1)
+
+
+def test_a_late_done_leaves_the_load_of_a_busy_backend() -> None:
+    balancer = type("Batching", (Late, LeastConnections), {})(["a", "b"])
+    balancer.pick(exclude=["b"])
+    balancer.lease(exclude=["b"]).close()
+    balancer.flush()
+    for _ in range(4):
+        with balancer.lease() as backend:
+            assert backend == "b"
+
+
+def test_plain_calls_are_not_observed_after_a_lease(monkeypatch: pytest.MonkeyPatch) -> None:
+    balancer = Counting("web", ["a"])
+    balancer.lease().close()
+    monkeypatch.delattr(Balancer, "_note_request")
+    balancer.done(balancer.pick(), 0.1)
+    assert balancer.outcomes == [True, True]
+
+
+@pytest.mark.parametrize("policy", [RoundRobin, balance.WeightedRoundRobin, LeastConnections])
+def test_the_first_picks_of_copies_follow_the_weights(policy: Any) -> None:
+    weights = dict.fromkeys("abc", 1) if policy is RoundRobin else {"a": 5, "b": 2, "c": 1}
+    stored = pickle.dumps(Healthy(policy(weights)))
+    picks = Counter(pickle.loads(stored).pick() for _ in range(2000))
+    for backend, weight in weights.items():
+        assert picks[backend] / 2000 == pytest.approx(weight / sum(weights.values()), abs=0.07)
 
 
 @pytest.mark.parametrize("duplicate", [copy.copy, copy.deepcopy, lambda it: pickle.loads(pickle.dumps(it))])

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use coterie_core::balance::{BackendIndex, BackendRequest, BalancerEvent, NoBackend, RequestOutcome};
+use coterie_core::balance::{BackendIndex, BackendRequest, BalancerEvent, NoBackend, RequestOutcome, cell};
 use coterie_core::base::time::Instant;
 use coterie_core::ring::RingKey;
 use coterie_net::descriptors::forks;
@@ -34,6 +34,10 @@ pub(super) fn new_lock(py: Python<'_>) -> PyResult<(u32, Py<PyAny>)> {
 
 pub(super) fn random_seed(py: Python<'_>) -> PyResult<u64> {
     py.import("os")?.call_method1("urandom", (8,))?.extract().map(u64::from_le_bytes)
+}
+
+pub(super) fn unknown_backend(backend: &Bound<'_, PyAny>) -> PyResult<PyErr> {
+    Ok(errors::unknown_node(backend, &format!("there is no backend {}", safe_repr(backend)?)))
 }
 
 impl BalancerTable {
@@ -70,18 +74,26 @@ impl SharedBalancer {
         Ok(self.changes.load().1.clone_ref(py))
     }
 
-    /// Reseeds the policy in a forked child, so that the children do not all make the same picks. Does
-    /// nothing if the user chose the seed.
+    /// Restarts the balancer at its first use in a forked child, so that the children do not all make the same
+    /// picks. Also reseeds the policy, unless the user chose the seed.
     #[inline]
     pub(super) fn reseed_after_fork(&self, py: Python<'_>) -> PyResult<()> {
-        if let Some(seeded_in) = &self.seeded_in
-            && seeded_in.load(Ordering::Relaxed) != forks()
-        {
-            let seed = random_seed(py)?;
-            self.locked(py, |inner| inner.balancer.policy.reseed(seed))?;
-            seeded_in.store(forks(), Ordering::Relaxed);
-        }
-        Ok(())
+        if self.forks.load(Ordering::Acquire) == forks() { Ok(()) } else { self.leave_parent(py) }
+    }
+
+    #[cold]
+    fn leave_parent(&self, py: Python<'_>) -> PyResult<()> {
+        let draw = random_seed(py)?;
+        self.reporting(py, |inner| {
+            // Another thread may have been faster, and have open requests by now.
+            if self.forks.load(Ordering::Acquire) != forks() {
+                inner.balancer.restart(draw);
+                if !self.is_seeded {
+                    inner.balancer.policy.reseed(draw);
+                }
+                self.forks.store(forks(), Ordering::Release);
+            }
+        })
     }
 
     /// Runs `body` under the lock, and then [reports](Self::report) any resulting events and removals.
@@ -175,11 +187,14 @@ impl SharedBalancer {
             // Read the version first, so that the check below detects any change made after the snapshot is loaded.
             let version = self.version.load(Ordering::SeqCst);
             let fast = self.fast.load();
+            let Some(fast) = fast.as_ref() else { return self.publish(py).map(|()| None) };
             // If no backend is active, fall back to the locked path, which builds an error that explains why.
-            let Some(fast) = fast.as_ref().filter(|fast| !fast.active.is_empty()) else { return Ok(None) };
+            if fast.active.is_empty() {
+                return Ok(None);
+            }
             let request = BackendRequest { now: Instant::ZERO, key, exclude: &[] };
             let Some(slot) = fast.policy.pick(request, &fast.active) else { return Ok(None) };
-            let Some((backend, counters)) = &fast.members[slot as usize] else {
+            let Some(Some((backend, counters))) = fast.members.get(slot as usize) else {
                 return Err(errors::internal("a slot without a backend was picked"));
             };
             counters.begin();
@@ -193,25 +208,34 @@ impl SharedBalancer {
         }
     }
 
-    /// Replaces the snapshot used by lock-free picks with the current state of the table.
-    pub(super) fn publish(&self, py: Python<'_>) -> PyResult<()> {
-        let old = self.locked(py, |inner| {
-            let fast = inner.balancer.stateless().map(|(policy, active)| {
-                let mut members = Vec::new();
-                members.resize_with(inner.backends.len(), || None);
-                for &slot in &active {
-                    members[slot as usize] = inner.backend(py, slot).zip(inner.balancer.counters(slot));
-                }
-                let identities = Identities::of(members.iter().map(|member| Some(&member.as_ref()?.0)));
-                Arc::new(FastBalancer { policy, active, members, identities })
-            });
+    /// Discards the snapshot for lock-free picks, because the table has changed. The next pick makes a new one, so a
+    /// series of changes does not copy the table each time.
+    pub(super) fn invalidate(&self, py: Python<'_>) -> PyResult<()> {
+        let old = self.locked(py, |_| {
             // Increment the version after the swap. Otherwise a concurrent `pick` could see the new version
             // together with the old snapshot, and miss the change.
-            let old = self.fast.swap(fast);
+            let old = self.fast.swap(None);
             self.version.fetch_add(1, Ordering::SeqCst);
             old
         })?;
         drop(old); // outside the lock, because this may free Python objects
+        Ok(())
+    }
+
+    /// Makes a snapshot of the table for lock-free picks.
+    #[cold]
+    fn publish(&self, py: Python<'_>) -> PyResult<()> {
+        let old = self.locked(py, |inner| {
+            self.fast.swap(inner.balancer.stateless().map(|(policy, active)| {
+                let mut members = Vec::new();
+                for &slot in &active {
+                    *cell(&mut members, slot) = inner.backend(py, slot).zip(inner.balancer.counters(slot));
+                }
+                let identities = Identities::of(members.iter().map(|member| Some(&member.as_ref()?.0)));
+                Arc::new(FastBalancer { policy, active, members, identities })
+            }))
+        })?;
+        drop(old); // outside the lock, as above
         Ok(())
     }
 
@@ -227,15 +251,15 @@ impl SharedBalancer {
         lookups.filter_map(Result::transpose).map(|slot| slot?.extract()).collect()
     }
 
-    /// Returns the slot of the backend that is equal to `backend`.
-    pub(super) fn slot(&self, py: Python<'_>, backend: &Bound<'_, PyAny>) -> PyResult<BackendIndex> {
+    /// Returns the slot of the backend that is equal to `backend`, if there is one.
+    pub(super) fn find(&self, py: Python<'_>, backend: &Bound<'_, PyAny>) -> PyResult<Option<BackendIndex>> {
         self.purge(py)?;
-        match self.slots.bind(py).get_item(backend)? {
-            Some(slot) => slot.extract(),
-            None => {
-                Err(errors::unknown_node(backend, &format!("there is no backend {}", safe_repr(backend)?)))
-            }
-        }
+        self.slots.bind(py).get_item(backend)?.map(|slot| slot.extract()).transpose()
+    }
+
+    /// Like [`Self::find`], but a missing backend is an error.
+    pub(super) fn slot(&self, py: Python<'_>, backend: &Bound<'_, PyAny>) -> PyResult<BackendIndex> {
+        self.find(py, backend)?.map_or_else(|| Err(unknown_backend(backend)?), Ok)
     }
 
     pub(super) fn now(&self, py: Python<'_>) -> PyResult<Instant> {
@@ -264,8 +288,9 @@ impl SharedBalancer {
             texts.push(format!("{}: {refusal}", safe_repr(backend.bind(py))?));
             reasons.set_item(backend, refusal.to_string())?;
         }
-        let why =
-            if texts.is_empty() { "the balancer has none; add one with add()" } else { &texts.join("; ") };
+        let empty =
+            "the balancer has none; add one with add(), or in a subclass call super().__init__(backends)";
+        let why = if texts.is_empty() { empty } else { &texts.join("; ") };
         let message = format!("no backend may take the request: {why}");
         Ok(errors::with_fields::<NoBackendError>(py, &message, |fields| fields.set_item("reasons", reasons)))
     }
