@@ -69,7 +69,7 @@ class BackendStats:
         The latency that the policy expects of the backend, in seconds; None if the policy does not measure
         latency.
     state : {"active", "warming", "refused", "draining"}
-        ``refused``: a layer gives it no requests. ``warming``: it returned or was added recently, and gets
+        ``refused``: a layer or a proxy gives it no requests. ``warming``: it returned or was added recently, and gets
         fewer requests. ``draining``: it was removed, and finishes its open requests.
     reason : str
         Why the backend is refused or draining; empty otherwise.

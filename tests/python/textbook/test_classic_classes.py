@@ -580,6 +580,8 @@ def test_a_second_call_takes_effect(row: Row) -> None:
 def test_a_copy_behaves_like_the_original(
     row: Row, duplicate: Action, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # A copy of a balancer starts at a random turn. Keep the first turn, so that the picks can be compared.
+    monkeypatch.setattr(balance.Balancer, "_restart", lambda _: None)
     subclass = type("PickledSubclass", (row.cls,), {"__module__": __name__})
     monkeypatch.setitem(globals(), subclass.__name__, subclass)
     for cls in (row.cls, subclass):
