@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from typing import SupportsFloat, SupportsIndex, TypeAlias, TypeVar
+from uuid import UUID
 
 from coterie._base.address import safe_repr
 from coterie.exceptions import ConfigError
@@ -14,8 +15,8 @@ WEIGHT_MAX = 1e9
 
 Item = TypeVar("Item", bound=Hashable)
 
-#: A key that is assigned to a node: text (encoded as UTF-8), bytes, or an integer of any type.
-Key: TypeAlias = str | bytes | SupportsIndex
+#: A key that is assigned to a node: text (encoded as UTF-8), bytes, a UUID, or an integer of any type.
+Key: TypeAlias = str | bytes | UUID | SupportsIndex
 #: Weights as a mapping from items, or as a sequence in the order of the items.
 Weights: TypeAlias = Mapping[Item, SupportsFloat] | Sequence[SupportsFloat]
 

@@ -7,8 +7,8 @@ import operator
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Literal, SupportsFloat, TypeVar
 
-from coterie._base.subclassing import constructor
-from coterie._base.types import Key, Weights
+from coterie._base.address import safe_repr
+from coterie._base.types import Key, Weights, checked_weight
 from coterie._base.warning import warn_caller
 from coterie.exceptions import ConfigError
 from coterie.ring import _classic
@@ -28,10 +28,10 @@ class ConsistentHash(Ring[Node]):
     Parameters
     ----------
     nodes, weights, name
-        As in `Ring`. A node has ``round(replicas * weight)`` points, and at least one.
+        As in `Ring`. A node has ``round(replicas * weight)`` points. A weight below ``1 / replicas`` is refused.
     replicas : int, optional
         Number of points (virtual nodes) of a node of weight 1; by default `virtual_node_number`. The load imbalance shrinks as
-        1/sqrt(replicas): with 128, the largest of 100 nodes has about 25 % more keys than the average.
+        1/sqrt(replicas) if no names share points: with 128, the largest of 100 nodes has about 25 % more keys than the average.
     hash : {"md5", "xxh3"}, default "md5"
         The hash function. "md5" is common in other implementations; "xxh3" is several times faster.
 
@@ -44,7 +44,7 @@ class ConsistentHash(Ring[Node]):
         The hashes of all points, in hexadecimal digits. Each access computes them.
     hash_function : callable
         `hashlib.md5`. A ring with ``hash="xxh3"`` lacks this attribute. Assigning another function raises
-        `ConfigError`; a subclass may keep one there for its own use, and gets a `RuntimeWarning`.
+        `ConfigError`; only a subclass that overrides `get` may keep one there, for its own use.
 
     Notes
     -----
@@ -53,8 +53,8 @@ class ConsistentHash(Ring[Node]):
     share many points (``n1`` + ``10`` equals ``n11`` + ``0``): among ``n1`` to ``n20``, ``n11`` gets a fifth less than
     its share. Names of equal length, such as ``n01``, or with text after the number, such as a port, share no points.
 
-    A lookup takes O(1) expected time. A change takes O(points) time, and hashes only the points of a new
-    node.
+    A lookup takes O(1) expected time. The first lookup after any number of changes takes O(points) time, and
+    hashes only the points of new nodes.
 
     References
     ----------
@@ -80,7 +80,6 @@ class ConsistentHash(Ring[Node]):
     virtual_nodes: frozenset[str] = _classic.attribute(_classic.virtual_nodes, frozenset())
     hash_function: Callable[..., Any] = _classic.attribute(_classic.hash_function, hashlib.md5)
 
-    @constructor
     def __init__(
         self,
         nodes: Iterable[Node] | Mapping[Node, float],
@@ -119,10 +118,10 @@ class Ketama(Ring[Node]):
     -----
     The number of a server's points depends on its weight relative to the sum of all weights, computed in single
     precision as in libmemcached. So changing one server may change the number of points of other servers, and move
-    keys between them. Each change recomputes all points.
+    keys between them. The first lookup after a change recomputes all points.
 
     "ketama" and "pylibmc" place all points anew when the ring gets its first weight other than 1, or loses its last.
-    Most keys then move, and the change causes a `RuntimeWarning`.
+    Most keys then move. Unless `variant` is given, `add_node` refuses such a change, and `remove_node` warns.
 
     All variants except "pylibmc" hash by MD5. :doc:`/rings` lists the settings of libmemcached that match each variant.
 
@@ -143,44 +142,50 @@ class Ketama(Ring[Node]):
 
     laws = Laws(weights=True, removes="any", movement="near minimal", ordered=False, balance=1.45)
 
-    @constructor
     def __init__(
         self,
         nodes: Iterable[Node] | Mapping[Node, float],
         *,
         weights: Weights[Node] | None = None,
-        variant: Literal["ketama", "ketama_weighted", "spy", "pylibmc"] = "ketama",
+        variant: Literal["ketama", "ketama_weighted", "spy", "pylibmc"] | None = None,
         name: Names[Node] = str,
     ) -> None:
-        variant = _choice("variant", variant, ("ketama", "ketama_weighted", "spy", "pylibmc"))
-        self._construct_placement(nodes, weights, name, variant=variant)
+        if variant is None:
+            self._construct_placement(nodes, weights, name, variant="ketama", _guards_layout=True)
+        else:
+            variant = _choice("variant", variant, ("ketama", "ketama_weighted", "spy", "pylibmc"))
+            self._construct_placement(nodes, weights, name, variant=variant)
 
     def add_node(self, node: Node, weight: SupportsFloat = 1) -> None:
         """Add a node, as `Ring.add_node` does."""
-        before = self.weights
+        weight = checked_weight(node, weight)
+        if weight != 1 and self._has_guarded_layout() and not self._was_given(node):
+            raise ConfigError(
+                f"the weight {weight:g} of {safe_repr(node)} would move most keys, because libmemcached has another "
+                "layout while all weights are 1; build the ring with variant='ketama_weighted', which has one layout, "
+                "or with variant='ketama' to accept the move"
+            )
         super().add_node(node, weight)
-        self._warn_if_reshuffled(before)
 
     def remove_node(self, node: Node) -> None:
         """Remove a node, as `Ring.remove_node` does."""
-        before = self.weights
+        was_unweighted = self._has_guarded_layout()
         super().remove_node(node)
-        self._warn_if_reshuffled(before)
-
-    def _warn_if_reshuffled(self, before: dict[Node, float]) -> None:
-        after = self.weights
-        has_switched = (set(before.values()) == {1}) != (set(after.values()) == {1})
-        # With fewer than two remaining nodes, no key moves between them.
-        if (
-            has_switched
-            and not hasattr(self, "_is_filling")
-            and self._settings["variant"] in ("ketama", "pylibmc")
-            and min(len(before), len(after)) > 1
-        ):
+        if not was_unweighted and self._has_guarded_layout():
             warn_caller(
-                f"this change has moved most keys, because variant={self._settings['variant']!r} places its servers "
-                "differently while all weights are 1. If weights may differ, use variant='ketama_weighted' from the start"
+                "this removal has moved most keys, because libmemcached has another layout while all weights are 1. "
+                "If weights may differ, use variant='ketama_weighted' from the start"
             )
+
+    def _has_guarded_layout(self) -> bool:
+        """Return whether all weights are 1, and the user has not accepted that another weight moves most keys."""
+        # With fewer than two nodes, no key moves between them.
+        return len(self) > 1 and "_guards_layout" in self._settings and set(self._state()[2]) == {1}
+
+    def _was_given(self, node: Node) -> bool:
+        """Return whether a node is one of the constructor's, which is added now or returns to its service."""
+        subscription = self._subscription
+        return hasattr(self, "_is_filling") or (subscription is not None and node in subscription.weights)
 
 
 class Jump(Ring[Node]):
@@ -257,7 +262,7 @@ class Maglev(Ring[Node]):
     Notes
     -----
     The table is filled in the order of the nodes' names, so it does not depend on the order in which nodes
-    were added. Each change fills it again, in O(table_size) expected time.
+    were added. The first lookup after a change fills it again, in O(table_size) expected time.
 
     References
     ----------
@@ -275,7 +280,6 @@ class Maglev(Ring[Node]):
 
     laws = Laws(weights=True, removes="any", movement="near minimal", ordered=False, balance=1.01)
 
-    @constructor
     def __init__(
         self,
         nodes: Iterable[Node] | Mapping[Node, float],
@@ -323,7 +327,6 @@ class Anchor(Ring[Node]):
 
     laws = Laws(weights=False, removes="any", movement="minimal", ordered=True, balance=1.0)
 
-    @constructor
     def __init__(
         self,
         nodes: Iterable[Node] | Mapping[Node, float],
@@ -375,7 +378,6 @@ class BoundedLoad(Ring[Node]):
 
     laws = Laws(weights=True, removes="any", movement="minimal", ordered=False, balance=1.4, load=True)
 
-    @constructor
     def __init__(
         self,
         nodes: Iterable[Node] | Mapping[Node, float],
@@ -401,7 +403,7 @@ class BoundedLoad(Ring[Node]):
 
         Parameters
         ----------
-        key : str, bytes or int
+        key : str, bytes, int or UUID
             The key, as for `get`.
 
         Returns

@@ -14,7 +14,6 @@ from numbers import Integral, Number
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from coterie._base.subclassing import overrides
-from coterie._base.warning import warn_caller
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
@@ -46,10 +45,8 @@ def attribute(read: Callable[[_Ring], object], default: object) -> Any:
 
 def virtual_node_number(ring: _Ring) -> object:
     """Return the number of points of a node of weight 1."""
-    if (call := ring._deferred_call) is not None:
-        # A subclass may read the number before it calls `super().__init__`, so do not build the ring.
-        return call.options.get("replicas") or REPLICAS
-    return ring._settings["replicas"]
+    # A subclass may read the number before it calls `super().__init__`.
+    return ring._settings["replicas"] if _is_built(ring) else REPLICAS
 
 
 def virtual_nodes(ring: _Ring) -> frozenset[str]:
@@ -72,18 +69,18 @@ def default_replicas(ring: _Ring) -> Any:
     if hasattr(number, "__get__"):
         # A property of a subclass may describe the ring, and so need it. Otherwise it is a setting.
         try:
-            number = None if ring._is_built_implicitly else getattr(ring, "virtual_node_number", None)
+            number = getattr(ring, "virtual_node_number", None)
         except Exception:  # noqa: BLE001 - the property has met a ring without nodes or settings
             number = None
     if _is_count(number):
         return number
-    _warn_of_number(ring, number)
+    _refuse_number(ring, number)
     return REPLICAS
 
 
 def check_hash_function(ring: _Ring) -> None:
-    """Warn if the class of a ring has a `hash_function` that the ring does not use."""
-    _warn_of_function(ring, getattr(type(ring), "hash_function", None))
+    """Raise an error if a ring has a `hash_function` that the ring does not use."""
+    _refuse_function(ring, getattr(type(ring), "hash_function", None))
 
 
 def assign(ring: _Ring, name: str, value: object) -> bool:
@@ -97,10 +94,8 @@ def assign(ring: _Ring, name: str, value: object) -> bool:
 def _set_virtual_node_number(ring: _Ring, number: Any) -> None:
     if _is_count(number):
         _change(ring, replicas=int(number))
-    elif _is_subclass(ring):
-        _warn_of_number(ring, number)
     else:
-        raise ConfigError(f"virtual_node_number is {number!r}; it must be an int from 1 to {SIZE_MAX}")
+        _refuse_number(ring, number)
 
 
 def _set_virtual_nodes(ring: _Ring, _value: object) -> None:
@@ -113,13 +108,8 @@ def _set_virtual_nodes(ring: _Ring, _value: object) -> None:
 def _set_hash_function(ring: _Ring, function: object) -> None:
     if function is hashlib.md5:
         _change(ring, hash="md5")
-    elif _is_subclass(ring):
-        _warn_of_function(ring, function)
     else:
-        raise ConfigError(
-            f"hash_function cannot be {function!r}, because a ring hashes in compiled code; "
-            "choose with ConsistentHash(nodes, hash='md5') or hash='xxh3'"
-        )
+        _refuse_function(ring, function)
 
 
 #: The function that gives an assignment of each attribute its effect.
@@ -133,22 +123,24 @@ SETTERS: dict[str, Callable[[_Ring, Any], None]] = {
 def _change(ring: _Ring, **changes: object) -> None:
     """Place the nodes anew with other settings. A ring that is not built yet reads its attributes later."""
     if _is_built(ring) and (settings := ring._settings | changes) != ring._settings:
+        for node, weight in ring.weights.items():
+            ring._check_weight(node, weight, settings)
         ring._compile_with_settings(ring._with_kind(settings))
         ring._settings = settings
 
 
-def _warn_of_number(ring: _Ring, number: object) -> None:
-    if number and isinstance(number, (Number, str)):
-        warn_caller(
-            f"{type(ring).__name__}.virtual_node_number is {number!r}, which has no effect on the ring; "
-            f"use an int from 1 to {SIZE_MAX}"
-        )
+def _refuse_number(ring: _Ring, number: object) -> None:
+    """Refuse a value that is no count of points, unless it is a subclass's own data, such as a dict."""
+    if not _is_subclass(ring) or (number and isinstance(number, (Number, str))):
+        raise ConfigError(f"virtual_node_number is {number!r}; it must be an int from 1 to {SIZE_MAX}")
 
 
-def _warn_of_function(ring: _Ring, function: object) -> None:
-    if callable(function) and function is not hashlib.md5 and not overrides(type(ring), "get"):
-        warn_caller(
-            f"{type(ring).__name__}.hash_function has no effect on the ring, which hashes in compiled code; "
+def _refuse_function(ring: _Ring, function: object) -> None:
+    """Refuse another function than MD5, unless a subclass has its own `get` to call it."""
+    is_unused = callable(function) and not overrides(type(ring), "get")
+    if function is not hashlib.md5 and (is_unused or not _is_subclass(ring)):
+        raise ConfigError(
+            f"hash_function cannot be {function!r}, because a ring hashes in compiled code; "
             "choose with hash='md5' or hash='xxh3', or override get"
         )
 
@@ -158,7 +150,7 @@ def _is_count(number: Any) -> bool:
 
 
 def _is_built(ring: _Ring) -> bool:
-    return ring._deferred_call is None and hasattr(ring, "_settings")
+    return hasattr(ring, "_settings")
 
 
 def _is_subclass(ring: _Ring) -> bool:

@@ -37,6 +37,9 @@ class MemcacheHasher:
 
     def __init__(self, ring: Ring[str] | None = None) -> None:
         self._ring: Ring[str] = Ketama([]) if ring is None else ring.copy()
+        # The client adds and removes its servers one by one, so a `Ketama` must pass through both of its layouts.
+        settings = self._ring._settings  # noqa: SLF001 - shared within the package
+        self._ring._settings = {name: settings[name] for name in settings if name != "_guards_layout"}  # noqa: SLF001 - the same
         if self._ring.laws.removes != "any":
             raise ConfigError(f"{type(ring).__name__} cannot remove a dead server; use another ring")
         self._weights = {_client_name(node): weight for node, weight in self._ring.weights.items()}

@@ -23,11 +23,11 @@ from typing import (
 from coterie import _coterie
 from coterie._base.address import safe_repr
 from coterie._base.former import keep_pickled_paths
-from coterie._base.subclassing import CONSTRUCTION_SLOTS, Subclassable, constructor, overrides
+from coterie._base.subclassing import overrides
 from coterie._base.types import Key, Weights, checked_weight, weighed
-from coterie._base.warning import warn_caller
 from coterie.exceptions import ConfigError, UnknownNodeError
 from coterie.ring._display import SLICES, ring_html
+from coterie.ring._following import Subscription
 
 if TYPE_CHECKING:
     import numpy as np
@@ -42,8 +42,6 @@ Names: TypeAlias = Callable[[Node], str] | Mapping[Node, str]
 # Matches a memory address as in `<Retry object at 0x7fbd4efb8910>`. Shorter numbers are more likely part of a real
 # name.
 _MEMORY_ADDRESS = re.compile(r" at 0x[0-9a-fA-F]{7,}(?=[>;,])")
-# The methods that place keys without calling `get`.
-_OTHER_LOOKUPS = ("get_n", "get_many", "get_many_indices", "acquire")
 
 
 class Laws(NamedTuple):
@@ -81,7 +79,7 @@ class Laws(NamedTuple):
     load: bool = False
 
 
-class Ring(Subclassable, _coterie.Ring, Generic[Node]):
+class Ring(_coterie.Ring, Generic[Node]):
     """The base class of all rings. Create one of its subclasses.
 
     A ring may be used by several threads. A lookup takes no lock (except in `BoundedLoad`, where it depends
@@ -91,13 +89,15 @@ class Ring(Subclassable, _coterie.Ring, Generic[Node]):
     Parameters
     ----------
     nodes : iterable of nodes, or mapping from node to weight
-        The nodes: any hashable objects. The nodes of a set are taken in the order of their names.
+        The nodes: any hashable objects. The nodes of a set are taken in the order of their names. The ring follows a
+        :class:`coterie.client.Service`, unless its `laws` say that the order of changes matters.
     weights : mapping from node to weight, or sequence, optional
         The nodes' shares of the keys relative to each other; 1 for nodes that a mapping lacks. A ring whose
         `laws` exclude weights accepts only 1.
     name : callable, or mapping from node to str, default str
         Gives a node's name. The name identifies the node and is hashed to place it, so it must be the same in every
-        process. A name that contains a memory address causes a `RuntimeWarning`.
+        process. Memory addresses, as in ``<Pool at 0x7fbd4efb8910>``, are left out. A node keeps the name with
+        which it was added.
 
     Attributes
     ----------
@@ -109,14 +109,6 @@ class Ring(Subclassable, _coterie.Ring, Generic[Node]):
     ConfigError
         A setting is wrong, or two nodes have the same name.
 
-    Notes
-    -----
-    A subclass's `add_node` gets the first nodes only if its ``__init__`` passes them to ``super().__init__``. If it
-    passes nothing, ``MyRing(nodes)`` still has these nodes, because the base class takes the arguments of that
-    call.
-
-    A subclass may keep its own data in ``virtual_nodes`` and ``hash_function``. The ring does not use it.
-
     Examples
     --------
     >>> from coterie.ring import ConsistentHash, Ring
@@ -125,16 +117,15 @@ class Ring(Subclassable, _coterie.Ring, Generic[Node]):
     (True, 3, True, ['red', 'green', 'blue'])
     """
 
-    __slots__ = (*CONSTRUCTION_SLOTS, "_is_filling", "_name_function", "_settings", "_source")
-    _managed_attributes = __slots__
+    __slots__ = ("__weakref__", "_is_filling", "_name_function", "_settings", "_source", "_subscription")
 
     laws: ClassVar[Laws]
     # Set only while the constructor calls `add_node`.
     _is_filling: bool
     _name_function: Callable[[Node], str]
-    _settings: dict[str, object]
-    # The service that the ring was built from, and the service's addresses at that time. A `Hashed` balancer
-    # uses this to track changes to the service.
+    _settings: dict[str, Any]
+    _subscription: Subscription | None
+    # In a copy: the service of its origin, and the nodes that came from it. A `Hashed` balancer follows it.
     _source: tuple[object, list[Node]] | None
 
     if TYPE_CHECKING:
@@ -144,7 +135,6 @@ class Ring(Subclassable, _coterie.Ring, Generic[Node]):
         def get_many(self, keys: Keys) -> list[Node]: ...
         def get_many_indices(self, keys: Keys) -> npt.NDArray[np.intp]: ...
 
-    @constructor
     def __init__(
         self,
         nodes: Iterable[Node] | Mapping[Node, float],
@@ -157,9 +147,9 @@ class Ring(Subclassable, _coterie.Ring, Generic[Node]):
     def __init_subclass__(cls, /, **options: Any) -> None:
         super().__init_subclass__(**options)
         if overrides(cls, "get"):
-            for method in _OTHER_LOOKUPS:
+            for method in ("get_n", "get_many", "get_many_indices", "acquire"):
                 if hasattr(cls, method) and not overrides(cls, method):
-                    setattr(cls, method, _warning_of_get(getattr(cls, method)))
+                    setattr(cls, method, _through_get(getattr(cls, method)))
 
     def _construct_placement(
         self, nodes: Iterable[Node], weights: Weights[Node] | None, name: Names[Node], **settings: object
@@ -172,14 +162,14 @@ class Ring(Subclassable, _coterie.Ring, Generic[Node]):
             raise TypeError(
                 f"name must be a function from a node to its name, or a mapping, not {type(name).__name__}"
             )
+        is_service = hasattr(nodes, "feed")
+        if is_service and self.laws.ordered:
+            raise ConfigError(
+                f"{self._kind()} cannot follow a service, because its placement depends on the order of changes; "
+                "use ConsistentHash, or pass sorted(service) for fixed nodes"
+            )
         pairs = [(node, checked_weight(node, weight)) for node, weight in weighed(nodes, weights, "node")]
-        texts = [_name_of(node, name) for node, _ in pairs]
-        names = [_without_addresses(node, text) for (node, _), text in zip(pairs, texts, strict=True)]
-        if names != texts:
-            _warn_of_addresses(next(pairs[i][0] for i, text in enumerate(texts) if text != names[i]))
-            counts = Counter(names)
-            # Keep the memory address in a name if the name would not be unique without it.
-            names = [short if counts[short] == 1 else text for short, text in zip(names, texts, strict=True)]
+        names = [_name_of(node, name) for node, _ in pairs]
         if isinstance(nodes, (set, frozenset)):
             # The iteration order of a set differs between processes, so sort its nodes by name.
             order = sorted(range(len(names)), key=lambda position: names[position].encode())
@@ -187,39 +177,61 @@ class Ring(Subclassable, _coterie.Ring, Generic[Node]):
             names = [names[i] for i in order]
         if "capacity" in settings and settings["capacity"] is None:
             settings["capacity"] = max(16, 2 * len(names))
-        ring_nodes = [node for node, _ in pairs]
-        ring_weights = [weight for _, weight in pairs]
         self._settings = settings
         self._name_function = name
-        self._source = None
-        # Place all nodes at once even if they are added again below, because this checks them together.
-        self._compile_nodes(ring_nodes, names, ring_weights, self._with_kind(settings), None)
-        if overrides(type(self), "add_node") and pairs and not self._is_built_implicitly:
-            if overrides(type(self), "__init__"):
-                self._fill_through_add_node(pairs)
-            else:
-                # Up to 0.7.0, the method of such a class got only later nodes, and it may change or count them.
-                warn_caller(
-                    f"the first nodes were added without {type(self).__name__}.add_node; to add them through it, "
-                    "define an __init__ that calls super().__init__(nodes)"
-                )
-        if hasattr(nodes, "feed"):
-            self._source = nodes, ring_nodes
+        self._subscription = None
+        if overrides(type(self), "add_node"):
+            self._fill_through_add_node(pairs)
+        else:
+            self._fill_at_once(pairs, names)
+        if is_service:
+            service: Any = nodes
+            self._subscription = Subscription(self, service, dict(pairs))
+            service.feed(self._subscription, [node for node, _ in pairs])
+
+    def _prepare(self) -> None:
+        """Make the ring ready for use, or raise an error. The compiled class calls this while it is not ready."""
+        if (subscription := getattr(self, "_subscription", None)) is None:
+            raise TypeError(
+                f"this {type(self).__name__} is not built yet; call super().__init__(nodes) in its __init__ first"
+            )
+        subscription._source._resume()  # noqa: SLF001 - shared with services
+        self._set_ready(True)
+
+    def _fill_at_once(self, pairs: list[tuple[Node, float]], names: list[str]) -> None:
+        counts = Counter(names)
+        for (node, weight), name in zip(pairs, names, strict=True):
+            self._check_weight(node, weight, self._settings)
+            if counts[name] > 1:
+                _refuse_address(node, self._name_function)
+        nodes, weights = [node for node, _ in pairs], [weight for _, weight in pairs]
+        self._compile_nodes(nodes, names, weights, self._with_kind(self._settings), None)
 
     def _fill_through_add_node(self, pairs: list[tuple[Node, float]]) -> None:
-        """Empty the ring, and add its nodes through the `add_node` of a subclass."""
+        """Add the first nodes through the `add_node` of a subclass."""
         self._compile_nodes([], [], [], self._with_kind(self._settings), None)
         self._is_filling = True
         try:
             for node, weight in pairs:
-                # The classic form of the method has no weight.
-                self.add_node(node, *([] if weight == 1 else [weight]))
+                self._call_add_node(node, weight)
         except Exception as error:
             title = f"{type(self).__name__}.add_node"
             error.add_note(f"super().__init__(nodes) calls {title}, so set its attributes before that call.")
             raise
         finally:
             del self._is_filling
+
+    def _call_add_node(self, node: Node, weight: float) -> None:
+        # The classic form of the method has no weight.
+        self.add_node(node, *([] if weight == 1 else [weight]))
+
+    @staticmethod
+    def _check_weight(node: object, weight: float, settings: dict[str, Any]) -> None:
+        if (replicas := settings.get("replicas")) and weight < 1 / replicas:
+            raise ConfigError(
+                f"the weight {weight:g} of {safe_repr(node)} is too small for one point with replicas={replicas}; "
+                "multiply all weights so that the smallest is about 1, or use Rendezvous"
+            )
 
     def _with_kind(self, settings: dict[str, object]) -> dict[str, object]:
         return {"kind": self._kind(), **settings}
@@ -253,19 +265,22 @@ class Ring(Subclassable, _coterie.Ring, Generic[Node]):
         Raises
         ------
         ConfigError
-            The ring has a node of that name already, or does not support the weight. The ring is unchanged.
+            The ring has this node or its name already, or does not support the weight. The ring is unchanged.
         """
         # Refuse an unhashable node before the ring changes, because the properties `nodes` and `weights` hash it.
         hash(node)
-        self._finish_construction()
-        name = _name_of(node, self._name_function)
-        if (short := _without_addresses(node, name)) != name:
-            _warn_of_addresses(node)
-            if node in self:
-                name = self._name_of_present(node)  # `_add` rejects this name as a duplicate
-            elif self._find(short) is None:
-                name = short
-        self._add(node, name, checked_weight(node, weight))
+        present = self._find(node)
+        name = (
+            _name_of(node, self._name_function) if present is None else present
+        )  # `_add` refuses the latter
+        weight = checked_weight(node, weight)
+        self._check_weight(node, weight, self._settings)
+        try:
+            self._add(node, name, weight)
+        except ConfigError:
+            if present is None and name in self._state()[1]:
+                _refuse_address(node, self._name_function)
+            raise
 
     def remove_node(self, node: Node) -> None:
         """Remove a node; the other nodes take over its keys.
@@ -316,19 +331,32 @@ class Ring(Subclassable, _coterie.Ring, Generic[Node]):
         return float(self._moved(other))
 
     def copy(self) -> Self:
-        """Return an independent copy of the ring, with the same placement."""
-        copied = self._allocate_unbuilt()
-        copied._become_copy_of(self)  # noqa: SLF001 - another object of this class
-        self._copy_own_attributes(copied)
+        """Return an independent copy of the ring, with the same placement. Like a pickle, it follows no service."""
+        copied = _coterie.Ring.__new__(type(self))
+        subscription = getattr(self, "_subscription", None)
+        before = subscription.taken.copy() if subscription else set()
+        copied._compile_as_copy(self)  # noqa: SLF001 - another object of this class
+        attributes, slots = self._own_attributes()
+        if attributes:
+            vars(copied).update(attributes)
+        slots.update(_settings=self._settings, _name_function=self._name_function, _subscription=None)
+        # The service may have added or removed a node during the copy.
+        slots["_source"] = subscription and (subscription._source, [*before | subscription.taken])  # noqa: SLF001 - a part of this class
+        for name, value in slots.items():
+            object.__setattr__(copied, name, value)
         return copied
 
     __copy__ = copy
 
-    def _become_copy_of(self, origin: Self) -> None:
-        self._compile_as_copy(origin)
-        self._settings = origin._settings
-        self._name_function = origin._name_function
-        self._source = origin._source
+    def _own_attributes(self) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Return the attributes of a subclass: those in ``__dict__``, and those in slots."""
+        state: Any = object.__getstate__(self)
+        attributes, slots = state
+        return attributes or {}, {name: slots[name] for name in slots if name not in Ring.__slots__}
+
+    def __getstate__(self) -> object:
+        attributes, slots = self._own_attributes()
+        return (attributes or None, slots) if slots else attributes or None
 
     def __reduce__(self) -> tuple[object, ...]:
         # `memory` holds any extra state: an `Anchor` ring's earlier removals, or a `BoundedLoad` ring's loads.
@@ -340,32 +368,20 @@ class Ring(Subclassable, _coterie.Ring, Generic[Node]):
         return iter(self._compiled_nodes())
 
     def __contains__(self, node: object) -> bool:
-        try:
-            self._name_of_present(node)  # type: ignore[arg-type]  # any object may be asked for
-        except UnknownNodeError:
-            return False
-        return True
+        return isinstance(node, Hashable) and self._find(node) is not None
 
     def __repr__(self) -> str:
         count = len(self)
-        settings = "".join(f", {name}={value!r}" for name, value in self._settings.items())
+        settings = "".join(f", {name}={value!r}" for name, value in self._settings.items() if name[0] != "_")
         return f"{type(self).__name__}({count} node{'s' * (count != 1)}{settings})"
 
     def _repr_html_(self) -> str:
         return ring_html(repr(self), *self._layout(SLICES))
 
     def _name_of_present(self, node: Node) -> str:
-        self._finish_construction()
-        try:
-            text = _name_of(node, self._name_function)
-            names = [text, _without_addresses(node, text)]
-        except ConfigError:
-            names = []
-        for name in names:
-            # Compare the nodes too, because different objects, such as 1 and "1", may have the same name.
-            if (present := self._find(name)) is not None and present[0] == node:
-                return name
-        raise UnknownNodeError(f"{safe_repr(node)} is not on the ring", node=node)
+        if (name := self._find(node)) is None:
+            raise UnknownNodeError(f"{safe_repr(node)} is not on the ring", node=node)
+        return name
 
 
 def _restore(
@@ -379,28 +395,42 @@ def _restore(
 ) -> _Kind:
     """Create a ring from its checked state."""
     # Pickles refer to this function by name, so its module, its name and the order of its parameters have to stay.
-    self = cls._allocate_unbuilt()
+    self = _coterie.Ring.__new__(cls)
     self._compile_nodes(nodes, names, weights, self._with_kind(settings), memory)
     self._settings = settings
     self._name_function = name
-    self._source = None
+    self._subscription = None
     return self
 
 
-def _warning_of_get(lookup: Callable[..., object]) -> Callable[..., object]:
-    """Wrap a lookup of a subclass that overrides `get`, so that it warns that it does not call that method."""
+def _through_get(lookup: Callable[..., object]) -> Callable[..., object]:
+    """Wrap a lookup of a subclass that overrides `get`, so that it calls that method or is refused."""
     name = lookup.__name__
 
     @wraps(lookup)
-    def warn_and_look_up(self: Ring[Any], /, *args: object, **options: object) -> object:
-        if getattr(type(self), name) is warn_and_look_up:
-            warn_caller(
-                f"{type(self).__name__} overrides get, which {name} does not call; override {name}, too, "
-                f"or call super().{name} for the ring's own answer"
-            )
-        return lookup(self, *args, **options)
+    def look_up(self: Ring[Any], /, *args: Any, **options: Any) -> object:
+        if getattr(type(self), name) is not look_up:  # an override asks through `super()`
+            return lookup(self, *args, **options)
+        if name in ("get_many", "get_many_indices"):
+            return _get_each(self, name, *args, **options)
+        raise TypeError(
+            f"{type(self).__name__} overrides get, which {name} cannot call; override {name}, too, "
+            f"or call super().{name} for the ring's own answer"
+        )
 
-    return warn_and_look_up
+    return look_up
+
+
+def _get_each(ring: Ring[Any], lookup: str, /, keys: Any) -> object:
+    if isinstance(keys, (str, bytes)):
+        raise TypeError(f"keys is one {type(keys).__name__}, not several keys; for one key call get")
+    owners = [ring.get(key) for key in (keys.tolist() if hasattr(keys, "tolist") else keys)]
+    if lookup == "get_many":
+        return owners
+    import numpy as np
+
+    positions = {node: position for position, node in enumerate(ring)}
+    return np.array([positions[owner] for owner in owners], np.intp)
 
 
 def _name_of(node: Node, name: Callable[[Node], str]) -> str:
@@ -412,6 +442,11 @@ def _name_of(node: Node, name: Callable[[Node], str]) -> str:
             f"{text} is object's default text, which differs from process to process; "
             f"give {type(node).__name__} a __str__, or pass name="
         )
+    if isinstance(node, str):  # it is the same in every process, even if it looks like a memory address
+        return text
+    text = _MEMORY_ADDRESS.sub("", text)
+    if f"{id(node):x}" in text.lower() or str(id(node)) in text:
+        raise _address_error(node)
     return text
 
 
@@ -422,16 +457,17 @@ def _look_up(names: Mapping[Node, str], node: Node) -> str:
     return names[node]
 
 
-def _without_addresses(node: object, name: str) -> str:
-    # Leave a string node unchanged: it is the same in every process, even if it looks like a memory address.
-    return name if isinstance(node, str) else _MEMORY_ADDRESS.sub("", name)
+def _refuse_address(node: Node, name: Callable[[Node], str]) -> None:
+    """Explain why a node's name is taken, if that is because its memory address was left out."""
+    if not isinstance(node, str) and _MEMORY_ADDRESS.search(name(node)):
+        raise _address_error(node) from None
 
 
-def _warn_of_addresses(node: object) -> None:
-    # The warning omits the node's name, because the name may contain a password.
-    warn_caller(
-        f"the name of a {type(node).__name__} node contains a memory address, so other processes may place keys "
-        "differently; name the nodes with name=, a function or a mapping such as {node: 'cache-1'}"
+def _address_error(node: object) -> ConfigError:
+    # The message omits the node's name, because the name may contain a password.
+    return ConfigError(
+        f"the name of a {type(node).__name__} node depends on a memory address, which differs between processes; "
+        "name the nodes with name=, a function or a mapping such as {node: 'cache-1'}"
     )
 
 

@@ -251,11 +251,25 @@ pub(super) fn read_key<'a, 'py: 'a>(
     }
     // SAFETY: `PyIndex_Check` accepts any object.
     if unsafe { ffi::PyIndex_Check(item.as_ptr()) } == 0 {
-        let kind = item.get_type().name()?;
-        return Err(PyTypeError::new_err(format!("a key is str, bytes or int, not {kind}")));
+        return read_uuid(item, kept);
     }
     let index = item.py().import("operator")?.call_method1("index", (item,))?;
     read_integer(&index, wraps, kept)
+}
+
+#[cold]
+fn read_uuid<'a, 'py>(
+    item: &Bound<'py, PyAny>,
+    kept: &'a mut Option<Bound<'py, PyAny>>,
+) -> PyResult<RingKey<'a>> {
+    let uuid = item.py().import("uuid")?.getattr("UUID")?;
+    if !item.is_instance(&uuid)? {
+        let kind = item.get_type().name()?;
+        return Err(PyTypeError::new_err(format!("a key is str, bytes, int or UUID, not {kind}")));
+    }
+    // Equal UUIDs have the same owner, even if a subclass prints them differently.
+    let text = kept.insert(uuid.call_method1("__str__", (item,))?);
+    Ok(RingKey::Text(Bound::cast::<PyString>(text)?.to_str()?.as_bytes()))
 }
 
 fn read_integer<'a, 'py>(

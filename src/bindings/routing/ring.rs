@@ -21,7 +21,7 @@ use pyo3::buffer::PyBuffer;
 use pyo3::exceptions::PyModuleNotFoundError;
 use pyo3::gc::{PyTraverseError, PyVisit};
 use pyo3::prelude::*;
-use pyo3::types::{PyDict, PyList};
+use pyo3::types::{PyDict, PyList, PyTuple};
 
 use super::keys::{KeyBatch, read_key};
 use super::without_password;
@@ -43,8 +43,8 @@ pub(crate) struct PyRing {
     snapshot: ArcSwap<RingSnapshot>,
     /// Whether an integer key beyond 64 bits is reduced modulo 2^64. See [`Ring::wraps`].
     wraps: AtomicBool,
-    /// Whether the ring has got its first nodes and its settings.
-    is_built: AtomicBool,
+    /// Whether the ring may be used: it has got its settings, and need not resume following a service.
+    is_ready: AtomicBool,
     /// The key placement of a `BoundedLoad`; `None` for other rings. For all rings, this lock is held during
     /// every change. Take it only through the `guard` module.
     bounded: Mutex<Option<BoundedLoad>>,
@@ -92,11 +92,12 @@ type NodeRow = (String, f64, f64);
 impl PyRing {
     /// Create a ring that has yet to be built by `_compile_nodes` or `_compile_as_copy`.
     #[new]
-    fn new() -> PyResult<Self> {
+    #[pyo3(signature = (*_args, **_options))]
+    fn new(_args: &Bound<'_, PyTuple>, _options: Option<&Bound<'_, PyDict>>) -> PyResult<Self> {
         Ok(Self {
             snapshot: ArcSwap::from_pointee(RingSnapshot::empty()),
             wraps: AtomicBool::new(false),
-            is_built: AtomicBool::new(false),
+            is_ready: AtomicBool::new(false),
             bounded: Mutex::new(None),
         })
     }
@@ -118,6 +119,12 @@ impl PyRing {
             .detach(|| build(named.collect(), &settings, memory))
             .map_err(|error| refused(py, &error, None))?;
         self.replace(py, (ring, nodes), None).map(drop)
+    }
+
+    /// Set whether the ring may be used. If not, each use first calls `_prepare`.
+    fn _set_ready(&self, is_ready: bool) -> PyResult<()> {
+        self.is_ready.store(is_ready, Ordering::Release);
+        Ok(())
     }
 
     /// Become a copy of `origin`.
@@ -152,9 +159,9 @@ impl PyRing {
     ///
     /// Parameters
     /// ----------
-    /// key : str, bytes or int
+    /// key : str, bytes, int or UUID
     ///     The key. A string is hashed as its UTF-8 bytes, and an integer as its decimal digits (in `Jump`, as its 64
-    ///     bits), so ``7``, ``"7"`` and ``b"7"`` have the same owner.
+    ///     bits), so ``7``, ``"7"`` and ``b"7"`` have the same owner. A UUID is hashed as ``str(key)``.
     ///
     /// Returns
     /// -------
@@ -194,7 +201,7 @@ impl PyRing {
     ///
     /// Parameters
     /// ----------
-    /// key : str, bytes or int
+    /// key : str, bytes, int or UUID
     ///     The key, as for `get`.
     /// n : int
     ///     The number of nodes, at least 1.
@@ -241,7 +248,7 @@ impl PyRing {
     ///
     /// Parameters
     /// ----------
-    /// keys : iterable of str, bytes or int, or NumPy array of integers or strings
+    /// keys : iterable of keys, or NumPy array of integers or strings
     ///     The keys, as for `get`. An array is read without creating a Python object for each element.
     ///
     /// Returns
@@ -282,7 +289,7 @@ impl PyRing {
     ///
     /// Parameters
     /// ----------
-    /// keys : iterable of str, bytes or int, or NumPy array of integers or strings
+    /// keys : iterable of keys, or NumPy array of integers or strings
     ///     The keys, as for `get_many`.
     ///
     /// Returns
@@ -330,12 +337,19 @@ impl PyRing {
         Ok(this.snapshot.load_full().objects(py))
     }
 
-    /// Return the node with this name, or None if there is no such node. The node is wrapped in a tuple, because a node
-    /// may itself be None.
-    fn _find(slf: &Bound<'_, Self>, py: Python<'_>, name: &str) -> PyResult<Option<(Py<PyAny>,)>> {
+    /// Return the name under which this node, or an equal one, was added; None if there is no such node.
+    fn _find(slf: &Bound<'_, Self>, py: Python<'_>, node: &Bound<'_, PyAny>) -> PyResult<Option<String>> {
         let this = Self::built(slf)?;
-        let (at, snapshot) = this.read(py, |ring| position(ring.nodes(), name).ok())?;
-        Ok(at.map(|at| (snapshot.nodes[at].clone_ref(py),)))
+        loop {
+            // Comparisons run Python code, so they must not hold the lock of a `BoundedLoad`.
+            let searched = this.snapshot.load_full();
+            let Some(at) = searched.position(node)? else { return Ok(None) };
+            let (name, current) =
+                this.read(py, |ring| ring.nodes().get(at).map(|node| node.name.to_string()))?;
+            if Arc::ptr_eq(&searched, &current) {
+                return Ok(name);
+            }
+        }
     }
 
     fn _add(
@@ -420,12 +434,11 @@ impl PyRing {
 }
 
 impl PyRing {
-    /// Returns the ring of a Python object. A subclass may use a ring before it has called `Ring.__init__`, or
-    /// never call it. Python then builds the ring from the arguments of the class.
+    /// Returns the ring of a Python object. If it is not ready, Python prepares it or raises an error.
     #[inline]
     pub(crate) fn built<'a>(object: &'a Bound<'_, Self>) -> PyResult<&'a Self> {
-        if !object.get().is_built.load(Ordering::Acquire) {
-            object.call_method0("_finish_construction")?;
+        if !object.get().is_ready.load(Ordering::Acquire) {
+            object.call_method0("_prepare")?;
         }
         Ok(object.get())
     }
@@ -453,7 +466,7 @@ impl PyRing {
             }
             *held = bounded;
             spare = spare.take().map(|next| self.snapshot.swap(next));
-            self.is_built.store(true, Ordering::Release);
+            self.is_ready.store(true, Ordering::Release);
             true
         })
     }
@@ -499,7 +512,7 @@ impl PyRing {
 
     /// Replaces the snapshot. `edit` must either remove the node called `name` from the ring, or append that node.
     ///
-    /// Computing the new key placement is slow, so the thread detaches from the interpreter. It does not hold
+    /// Copying the key placement may be slow, so the thread detaches from the interpreter. It does not hold
     /// the lock then, because a fork would leave the lock held in the child. If another thread has changed
     /// the ring meanwhile, this method retries.
     fn change(
@@ -582,6 +595,18 @@ impl RingSnapshot {
 
     fn list<'py>(&self, py: Python<'py>, owners: &[u32]) -> PyResult<Bound<'py, PyList>> {
         PyList::new(py, owners.iter().map(|&owner| &self.nodes[owner as usize]))
+    }
+
+    fn position(&self, node: &Bound<'_, PyAny>) -> PyResult<Option<usize>> {
+        if let Some(at) = self.nodes.iter().position(|each| each.is(node)) {
+            return Ok(Some(at));
+        }
+        for (at, each) in self.nodes.iter().enumerate() {
+            if node.eq(each)? {
+                return Ok(Some(at));
+            }
+        }
+        Ok(None)
     }
 
     fn objects(&self, py: Python<'_>) -> Vec<Py<PyAny>> {

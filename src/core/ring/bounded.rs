@@ -122,7 +122,8 @@ impl Ring for BoundedLoad {
     fn owners(&self, keys: &[RingKey<'_>], out: &mut [u32]) {
         let allowed = self.allowance();
         self.ring.hash.of_each(keys, |i, high, low| {
-            if let Some(owner) = self.ring.points.walk(high, low).find(|&owner| self.has_room(owner, allowed))
+            if let Some(owner) =
+                self.ring.points().walk(high, low).find(|&owner| self.has_room(owner, allowed))
             {
                 out[i] = owner;
             }

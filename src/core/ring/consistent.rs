@@ -3,9 +3,12 @@
 //! Karger et al., "Consistent hashing and random trees", STOC 1997. A node's points are the hashes of its
 //! name with 0, 1, 2 and so on appended in decimal.
 
+use std::sync::Arc;
+
 use super::points::{Placed, Points};
 use super::{
-    Ring, RingError, RingKey, RingNode, SIZE_MAX, admit, admit_all, downcast, first_distinct, md5, position,
+    Deferred, Ring, RingError, RingKey, RingNode, SIZE_MAX, admit, admit_all, downcast, first_distinct, md5,
+    position,
 };
 
 /// The hash function for points and keys.
@@ -21,7 +24,11 @@ pub enum HashFunction {
 #[derive(Clone, Debug)]
 pub struct ConsistentHash {
     nodes: Vec<RingNode>,
-    pub(super) points: Points,
+    points: Deferred<Points>,
+    /// The points that were computed last before a change. With them, only new nodes need to be hashed.
+    earlier: Arc<Points>,
+    /// The owner number in `earlier` of each of the first nodes. The remaining nodes are new.
+    kept: Vec<u32>,
     replicas: u32,
     pub(super) hash: HashFunction,
 }
@@ -33,13 +40,37 @@ impl ConsistentHash {
             return Err(RingError::NoReplicas);
         }
         admit_all(&nodes)?;
-        let mut ring = Self { nodes: Vec::new(), points: Points::default(), replicas, hash };
+        let ring = Self {
+            nodes,
+            points: Deferred::default(),
+            earlier: Arc::default(),
+            kept: Vec::new(),
+            replicas,
+            hash,
+        };
         // Check the size before allocating any point, because a large weight could exhaust the memory.
-        ring.check_size(&nodes)?;
-        let placed = nodes.iter().zip(0..).flat_map(|(node, owner)| ring.place(node, owner)).collect();
-        ring.points = Points::new(placed, &nodes);
-        ring.nodes = nodes;
+        ring.check_size(&ring.nodes)?;
+        ring.points();
         Ok(ring)
+    }
+
+    #[inline]
+    pub(super) fn points(&self) -> &Points {
+        self.points.get(|| {
+            let new = self.nodes.iter().zip(0..).skip(self.kept.len());
+            let placed = new.flat_map(|(node, owner)| self.place(node, owner)).collect();
+            if self.kept.is_empty() {
+                return Points::new(placed, &self.nodes);
+            }
+            self.earlier.changed(&self.kept, placed, &self.nodes)
+        })
+    }
+
+    fn begin_change(&mut self) {
+        if let Some(points) = self.points.take() {
+            self.earlier = points;
+            self.kept = (0..self.nodes.len() as u32).collect();
+        }
     }
 
     /// Returns the hash of each point in hexadecimal digits.
@@ -55,7 +86,7 @@ impl ConsistentHash {
     /// for each of its points.
     pub(super) fn walk(&self, key: RingKey<'_>) -> impl Iterator<Item = u32> {
         let (high, low) = self.hash.of(key);
-        self.points.walk(high, low)
+        self.points().walk(high, low)
     }
 
     fn check_size<'a>(&self, nodes: impl IntoIterator<Item = &'a RingNode>) -> Result<(), RingError> {
@@ -117,12 +148,13 @@ impl Ring for ConsistentHash {
 
     fn owner(&self, key: RingKey<'_>) -> Option<u32> {
         let (high, low) = self.hash.of(key);
-        (!self.nodes.is_empty()).then(|| self.points.owner(high, low))
+        (!self.nodes.is_empty()).then(|| self.points().owner(high, low))
     }
 
     fn owners(&self, keys: &[RingKey<'_>], out: &mut [u32]) {
         if !self.nodes.is_empty() {
-            self.hash.of_each(keys, |i, high, low| out[i] = self.points.owner(high, low));
+            let points = self.points();
+            self.hash.of_each(keys, |i, high, low| out[i] = points.owner(high, low));
         }
     }
 
@@ -131,27 +163,28 @@ impl Ring for ConsistentHash {
     }
 
     fn shares(&self) -> Vec<f64> {
-        self.points.shares(self.nodes.len())
+        self.points().shares(self.nodes.len())
     }
 
     fn slices(&self, count: u32) -> Vec<u32> {
-        self.points.slices(count)
+        self.points().slices(count)
     }
 
     fn insert(&mut self, node: RingNode) -> Result<(), RingError> {
         admit(&self.nodes, &node)?;
         self.check_size(self.nodes.iter().chain([&node]))?;
-        let placed = self.place(&node, self.nodes.len() as u32);
-        // Add the node before its points, because ties between points are broken by the names of their nodes.
+        self.begin_change();
         self.nodes.push(node);
-        self.points = self.points.with(placed, &self.nodes);
         Ok(())
     }
 
     fn remove(&mut self, name: &str) -> Result<u32, RingError> {
         let owner = position(&self.nodes, name)?;
+        self.begin_change();
         self.nodes.remove(owner);
-        self.points = self.points.without(owner as u32);
+        if owner < self.kept.len() {
+            self.kept.remove(owner);
+        }
         Ok(owner as u32)
     }
 
@@ -160,6 +193,6 @@ impl Ring for ConsistentHash {
         let other = downcast::<Self>(other).filter(|other| other.hash == self.hash)?;
         let same =
             |mine: u32, theirs: u32| self.nodes[mine as usize].name == other.nodes[theirs as usize].name;
-        (!self.nodes.is_empty() && !other.nodes.is_empty()).then(|| self.points.moved(&other.points, same))
+        (!self.nodes.is_empty() && !other.nodes.is_empty()).then(|| self.points().moved(other.points(), same))
     }
 }

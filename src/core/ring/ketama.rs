@@ -5,7 +5,8 @@
 
 use super::points::{Placed, Points};
 use super::{
-    Ring, RingError, RingKey, RingNode, SIZE_MAX, admit_all, first_distinct, md5, position, refuse_duplicates,
+    Deferred, Ring, RingError, RingKey, RingNode, SIZE_MAX, admit_all, check_weight, first_distinct, md5,
+    position, refuse_duplicates,
 };
 
 /// The memcached client whose placement rules the ring follows.
@@ -27,7 +28,7 @@ pub enum Variant {
 #[derive(Clone, Debug)]
 pub struct Ketama {
     nodes: Vec<RingNode>,
-    points: Points,
+    points: Deferred<Points>,
     variant: Variant,
 }
 
@@ -42,9 +43,16 @@ impl Ketama {
     pub fn new(nodes: Vec<RingNode>, variant: Variant) -> Result<Self, RingError> {
         admit_all(&nodes)?;
         // Different names may mean the same server, such as `cache` and `cache:11211`.
-        refuse_duplicates(nodes.iter().map(|node| (variant.server(&node.name), &node.name)).collect())?;
-        let points = place(&nodes, variant)?;
-        Ok(Self { nodes, points, variant })
+        refuse_duplicates(nodes.iter().map(|node| (host_and_port(&node.name), &node.name)).collect())?;
+        check_size(nodes.len())?;
+        let ring = Self { nodes, points: Deferred::default(), variant };
+        ring.points();
+        Ok(ring)
+    }
+
+    #[inline]
+    fn points(&self) -> &Points {
+        self.points.get(|| place(&self.nodes, self.variant))
     }
 
     fn hash(&self, key: RingKey<'_>) -> u64 {
@@ -57,9 +65,7 @@ impl Ketama {
 
 impl Variant {
     fn server(self, name: &str) -> String {
-        // An IPv6 address contains colons itself; its port follows a closing bracket.
-        let split = name.rsplit_once(':').filter(|(host, _)| !host.contains(':') || host.ends_with(']'));
-        let (host, port) = split.unwrap_or((name, DEFAULT_PORT));
+        let (host, port) = host_and_port(name);
         match self {
             Self::Spy => format!("/{host}:{port}"),
             _ if port == DEFAULT_PORT => host.to_owned(),
@@ -68,21 +74,28 @@ impl Variant {
     }
 }
 
+fn host_and_port(name: &str) -> (&str, &str) {
+    // An IPv6 address contains colons itself; its port follows a closing bracket.
+    let split = name.rsplit_once(':').filter(|(host, _)| !host.contains(':') || host.ends_with(']'));
+    split.unwrap_or((name, DEFAULT_PORT))
+}
+
+fn check_size(servers: usize) -> Result<(), RingError> {
+    let points = servers as f64 * f64::from(POINTS_OF_AVERAGE);
+    if points <= SIZE_MAX as f64 { Ok(()) } else { Err(RingError::TooManyPoints(points)) }
+}
+
 /// Returns the points of all nodes.
 ///
 /// A node's point count depends on its share of the total weight. A change to one node may therefore change another
 /// node's point count, so all points are placed again after each change.
-fn place(nodes: &[RingNode], variant: Variant) -> Result<Points, RingError> {
+fn place(nodes: &[RingNode], variant: Variant) -> Points {
     let unweighted = matches!(variant, Variant::Ketama | Variant::Pylibmc)
         && nodes.iter().all(|node| node.weight.to_bits() == 1.0f64.to_bits());
     // Compute shares in single precision, as libmemcached does. The precision matters: 50 equal servers get
     // 39 digests each in single precision, but 40 in double precision.
     let total = nodes.iter().map(|node| node.weight).sum::<f64>() as f32;
-    let points = nodes.len() as f64 * f64::from(POINTS_OF_AVERAGE);
-    if points > SIZE_MAX as f64 {
-        return Err(RingError::TooManyPoints(points));
-    }
-    let mut placed = Vec::with_capacity(points as usize);
+    let mut placed = Vec::with_capacity(nodes.len() * POINTS_OF_AVERAGE as usize);
     for (node, owner) in nodes.iter().zip(0..) {
         let server = variant.server(&node.name);
         let (digests, words) = if unweighted {
@@ -101,7 +114,7 @@ fn place(nodes: &[RingNode], variant: Variant) -> Result<Points, RingError> {
             md5::each_digest(&keys, |_, digest| placed.extend(digest[..words].iter().copied().map(point)));
         }
     }
-    Ok(Points::new(placed, nodes))
+    Points::new(placed, nodes)
 }
 
 /// Maps a 32-bit hash onto the 64-bit circle. Points and keys use the same mapping, which preserves their order.
@@ -126,40 +139,51 @@ impl Ring for Ketama {
     }
 
     fn owner(&self, key: RingKey<'_>) -> Option<u32> {
-        (self.points.len() > 0).then(|| self.points.owner(self.hash(key), 0))
+        let points = self.points();
+        (points.len() > 0).then(|| points.owner(self.hash(key), 0))
     }
 
     fn owners(&self, keys: &[RingKey<'_>], out: &mut [u32]) {
-        if self.points.len() > 0 && self.variant == Variant::Pylibmc {
-            keys.iter().zip(out).for_each(|(key, owner)| *owner = self.points.owner(self.hash(*key), 0));
-        } else if self.points.len() > 0 {
-            md5::each_digest(keys, |i, digest| out[i] = self.points.owner(spread(digest[0]), 0));
+        let points = self.points();
+        if points.len() > 0 && self.variant == Variant::Pylibmc {
+            keys.iter().zip(out).for_each(|(key, owner)| *owner = points.owner(self.hash(*key), 0));
+        } else if points.len() > 0 {
+            md5::each_digest(keys, |i, digest| out[i] = points.owner(spread(digest[0]), 0));
         }
     }
 
     fn several(&self, key: RingKey<'_>, count: usize) -> Vec<u32> {
-        first_distinct(self.points.walk(self.hash(key), 0), self.nodes.len(), count)
+        first_distinct(self.points().walk(self.hash(key), 0), self.nodes.len(), count)
     }
 
     fn shares(&self) -> Vec<f64> {
-        self.points.shares(self.nodes.len())
+        self.points().shares(self.nodes.len())
     }
 
     fn slices(&self, count: u32) -> Vec<u32> {
-        self.points.slices(count)
+        self.points().slices(count)
     }
 
     fn insert(&mut self, node: RingNode) -> Result<(), RingError> {
-        // A new ring is built from a copy, so that an error leaves this one unchanged.
-        *self = Self::new(self.nodes.iter().cloned().chain([node]).collect(), self.variant)?;
+        check_weight(&node)?;
+        check_size(self.nodes.len() + 1)?;
+        let server = host_and_port(&node.name);
+        if self
+            .nodes
+            .iter()
+            .any(|other| other.name.starts_with(server.0) && host_and_port(&other.name) == server)
+        {
+            return Err(RingError::DuplicateName(node.name));
+        }
+        self.nodes.push(node);
+        self.points.take();
         Ok(())
     }
 
     fn remove(&mut self, name: &str) -> Result<u32, RingError> {
         let owner = position(&self.nodes, name)?;
-        let mut nodes = self.nodes.clone();
-        nodes.remove(owner);
-        *self = Self::new(nodes, self.variant)?;
+        self.nodes.remove(owner);
+        self.points.take();
         Ok(owner as u32)
     }
 }

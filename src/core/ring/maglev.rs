@@ -6,7 +6,8 @@
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
-    Ring, RingError, RingKey, RingNode, SIZE_MAX, admit_all, by_name, downcast, first_distinct, position,
+    Deferred, Ring, RingError, RingKey, RingNode, SIZE_MAX, admit, admit_all, by_name, downcast,
+    first_distinct, position,
 };
 use crate::base::random::scale;
 
@@ -16,7 +17,7 @@ pub struct Maglev {
     nodes: Vec<RingNode>,
     size: usize,
     /// The owner of each slot; empty if there are no nodes.
-    table: Vec<u32>,
+    table: Deferred<Vec<u32>>,
 }
 
 impl Maglev {
@@ -26,10 +27,15 @@ impl Maglev {
             return Err(RingError::TableSize(size));
         }
         admit_all(&nodes)?;
-        if nodes.len() >= size {
-            return Err(RingError::TableTooSmall { nodes: nodes.len(), size });
-        }
-        Ok(Self { table: populate(&nodes, size), nodes, size })
+        check_room(nodes.len(), size)?;
+        let ring = Self { nodes, size, table: Deferred::default() };
+        ring.table();
+        Ok(ring)
+    }
+
+    #[inline]
+    fn table(&self) -> &[u32] {
+        self.table.get(|| populate(&self.nodes, self.size)).as_slice()
     }
 
     #[inline]
@@ -100,6 +106,10 @@ fn populate(nodes: &[RingNode], size: usize) -> Vec<u32> {
     }
 }
 
+fn check_room(nodes: usize, size: usize) -> Result<(), RingError> {
+    if nodes < size { Ok(()) } else { Err(RingError::TableTooSmall { nodes, size }) }
+}
+
 fn is_prime(number: usize) -> bool {
     number >= 2 && (2..=number.isqrt()).all(|divisor| !number.is_multiple_of(divisor))
 }
@@ -110,38 +120,48 @@ impl Ring for Maglev {
     }
 
     fn owner(&self, key: RingKey<'_>) -> Option<u32> {
-        self.table.get(self.slot(key)).copied()
+        self.table().get(self.slot(key)).copied()
+    }
+
+    fn owners(&self, keys: &[RingKey<'_>], out: &mut [u32]) {
+        let table = self.table();
+        for (&key, out) in keys.iter().zip(out) {
+            *out = *table.get(self.slot(key)).unwrap_or(out);
+        }
     }
 
     fn several(&self, key: RingKey<'_>, count: usize) -> Vec<u32> {
-        let Some((before, after)) = self.table.split_at_checked(self.slot(key)) else { return Vec::new() };
+        let Some((before, after)) = self.table().split_at_checked(self.slot(key)) else { return Vec::new() };
         first_distinct(after.iter().chain(before).copied(), self.nodes.len(), count)
     }
 
     fn shares(&self) -> Vec<f64> {
         let mut slots = vec![0u32; self.nodes.len()];
-        for &owner in &self.table {
+        for &owner in self.table() {
             slots[owner as usize] += 1;
         }
         slots.into_iter().map(|count| f64::from(count) / self.size as f64).collect()
     }
 
     fn insert(&mut self, node: RingNode) -> Result<(), RingError> {
-        *self = Self::new(self.nodes.iter().cloned().chain([node]).collect(), self.size)?;
+        admit(&self.nodes, &node)?;
+        check_room(self.nodes.len() + 1, self.size)?;
+        self.nodes.push(node);
+        self.table.take();
         Ok(())
     }
 
     fn remove(&mut self, name: &str) -> Result<u32, RingError> {
         let at = position(&self.nodes, name)?;
         self.nodes.remove(at);
-        self.table = populate(&self.nodes, self.size);
+        self.table.take();
         Ok(at as u32)
     }
 
     /// Compares two tables of the same size, slot by slot.
     fn moved(&self, other: &dyn Ring) -> Option<f64> {
-        let other = downcast::<Self>(other).filter(|other| other.table.len() == self.table.len())?;
-        let owners = self.table.iter().zip(&other.table);
+        let other = downcast::<Self>(other).filter(|other| other.table().len() == self.table().len())?;
+        let owners = self.table().iter().zip(other.table());
         let moved = owners
             .filter(|&(&mine, &theirs)| self.nodes[mine as usize].name != other.nodes[theirs as usize].name);
         Some(moved.count() as f64 / self.size as f64)

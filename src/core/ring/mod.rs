@@ -24,6 +24,8 @@
 //! A ring identifies its nodes by position, in the order in which they were added. Removing a node decreases
 //! the positions of all later nodes by one. Placements depend only on names, weights, keys and the order of
 //! changes: there is no clock, no randomness, and no iteration over hash tables.
+//!
+//! A change is checked at once, but points and tables are computed at the next lookup, once for a series of changes.
 pub mod anchor;
 pub mod bounded;
 pub mod consistent;
@@ -36,7 +38,7 @@ pub mod rendezvous;
 
 use std::any::Any;
 use std::fmt::Debug;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 pub use anchor::Anchor;
 pub use bounded::BoundedLoad;
@@ -265,6 +267,29 @@ pub fn moved(ring: &dyn Ring, other: &dyn Ring) -> f64 {
 
 /// Number of keys in the sample of [`moved`].
 pub const SAMPLE: usize = 100_000;
+
+/// Points or a table, computed at the first use after a change. Copies of a ring share the value.
+#[derive(Clone, Debug, Default)]
+struct Deferred<T>(OnceLock<Arc<T>>);
+
+impl<T> Deferred<T> {
+    #[inline]
+    fn get(&self, compute: impl FnOnce() -> T) -> &T {
+        self.0.get().unwrap_or_else(|| self.fill(compute))
+    }
+
+    #[cold]
+    fn fill(&self, compute: impl FnOnce() -> T) -> &Arc<T> {
+        // Compute outside the cell's lock, because a fork would leave that lock held in the child.
+        let value = Arc::new(compute());
+        self.0.get_or_init(|| value)
+    }
+
+    /// Forgets the value, and returns it if it was computed.
+    fn take(&mut self) -> Option<Arc<T>> {
+        self.0.take()
+    }
+}
 
 /// Returns the position of the node `name`.
 pub fn position(nodes: &[RingNode], name: &str) -> Result<usize, RingError> {

@@ -157,12 +157,17 @@ impl Points {
         moved as f64 / CIRCLE as f64
     }
 
-    /// Returns a new circle that also has the points in `more`. Their owner must already be in `nodes`.
-    pub(super) fn with(&self, mut more: Vec<Placed>, nodes: &[RingNode]) -> Self {
+    /// Returns the circle after changes of its nodes. `kept` has the former position of each node that has stayed,
+    /// in ascending order. The points in `more` belong to the nodes after these.
+    pub(super) fn changed(&self, kept: &[u32], mut more: Vec<Placed>, nodes: &[RingNode]) -> Self {
+        let mut positions = vec![None; kept.last().map_or(0, |&last| last as usize + 1)];
+        kept.iter().zip(0..).for_each(|(&former, position)| positions[former as usize] = Some(position));
+        let renumber =
+            |point: Placed| Some(Placed { owner: (*positions.get(point.owner as usize)?)?, ..point });
         more.sort_unstable_by(|one, other| one.order(other, nodes));
         let mut merged = Vec::with_capacity(self.len() + more.len());
         let mut more = more.into_iter().peekable();
-        for point in self.placed() {
+        for point in self.placed().filter_map(renumber) {
             while let Some(new) = more.next_if(|new| new.order(&point, nodes) == Ordering::Less) {
                 merged.push(new);
             }
@@ -170,14 +175,6 @@ impl Points {
         }
         merged.extend(more);
         Self::on_circle(&merged)
-    }
-
-    /// Returns a circle without the points of `owner`. Owner indexes above `owner` decrease by one.
-    pub(super) fn without(&self, owner: u32) -> Self {
-        let renumber =
-            |point: Placed| Placed { owner: point.owner - u32::from(point.owner > owner), ..point };
-        let kept: Vec<_> = self.placed().filter(|point| point.owner != owner).map(renumber).collect();
-        Self::on_circle(&kept)
     }
 
     fn placed(&self) -> impl Iterator<Item = Placed> + '_ {

@@ -15,29 +15,46 @@ def clients() -> list[redis.Redis]:
     return [redis.Redis("127.0.0.1", port) for port in (7001, 7002, 7003)]
 
 
-def test_memory_addresses_cause_a_warning_and_do_not_move_keys() -> None:
+def test_memory_addresses_do_not_move_keys() -> None:
     ours, theirs = clients(), clients()
-    with pytest.warns(RuntimeWarning, match="Redis node contains a memory address.*name=") as built:
-        ring = ConsistentHash(ours)
+    ring = ConsistentHash(ours)
     other = ConsistentHash([])
-    with pytest.warns(RuntimeWarning, match="memory address") as added:
-        [other.add_node(client) for client in theirs]
-    assert {warning.filename for warning in [*built, *added]} == {__file__}
+    for client in theirs:
+        other.add_node(client)
     assert ring.moved(other) == 0
     ring.remove_node(ours[0])
     assert (ours[0] in ring, ours[1] in ring, theirs[1] in ring) == (False, True, False)
 
 
-@pytest.mark.filterwarnings("ignore:.*memory address:RuntimeWarning")
-def test_nodes_that_differ_only_in_their_addresses_stay_apart() -> None:
-    first, second, third = ((object(),) for _ in range(3))
+def test_nodes_that_differ_only_in_their_addresses_are_refused() -> None:
+    class Client:
+        def __repr__(self):
+            return f"Client({id(self)})"
+
+    first, second = (object(),), (object(),)
+    for nodes in [first, second], [Client()]:
+        with pytest.raises(ConfigError, match=r"memory address.*name="):
+            ConsistentHash(nodes)
+    with pytest.raises(ConfigError, match=r"memory address.*name="):
+        ConsistentHash([first]).add_node(second)
+
+
+def test_a_node_keeps_its_name_when_its_text_changes() -> None:
+    class Server:
+        def __init__(self, text):
+            self.text = text
+
+        def __str__(self):
+            return self.text
+
+    first, second = Server("a"), Server("b")
     ring = ConsistentHash([first, second])
-    ring.add_node(third)
-    for node in first, third:
-        with pytest.raises(ConfigError):
-            ring.add_node(node)
-        ring.remove_node(node)
-    assert ring.nodes == {second}
+    first.text = "b"
+    assert first in ring
+    with pytest.raises(ConfigError, match="two nodes are named 'a'"):
+        ring.add_node(first)
+    ring.remove_node(first)
+    assert (list(ring), ring.moved(ConsistentHash(["b"]))) == ([second], 0)
 
 
 def test_a_text_that_looks_like_an_address_is_a_name_as_it_is() -> None:

@@ -12,6 +12,7 @@ import os
 import pickle
 import sys
 import threading
+import uuid
 import weakref
 from bisect import bisect_left
 from fractions import Fraction
@@ -23,7 +24,7 @@ import pytest
 from hypothesis import given, settings, strategies as st
 
 from coterie import ConfigError, ConsistentHash, CoterieError, EmptyRingError, RequestError, _coterie
-from coterie.ring import Anchor, BoundedLoad, Jump, Ketama, Maglev, Rendezvous, Ring
+from coterie.ring import Anchor, BoundedLoad, Jump, Ketama, Maglev, MemcacheHasher, Rendezvous, Ring
 
 DATA = Path(__file__).parents[2] / "data"
 COLOURS = ["red", "green", "blue"]
@@ -51,7 +52,7 @@ class Naive:
 
 texts = st.text(st.characters(exclude_categories=["Cs"]), max_size=20)
 keys = st.one_of(texts, st.binary(max_size=70), st.integers(), st.integers(-(2**70), 2**70))
-weights = st.dictionaries(texts, st.floats(0.01, 4), min_size=1, max_size=8)
+weights = st.dictionaries(texts, st.floats(1, 4), min_size=1, max_size=8)
 
 
 @pytest.mark.slow
@@ -95,19 +96,62 @@ def test_xxh3_hashes_the_same_texts() -> None:
         assert ring.get(key) == points[at % len(points)][1]
 
 
-def test_a_change_that_reshuffles_a_ketama_ring_warns() -> None:
+def test_a_default_ketama_ring_refuses_the_weight_that_would_reshuffle_it() -> None:
     servers = [f"cache-{number}" for number in range(10)]
-    plain, weighted = Ketama(servers), Ketama(servers, variant="ketama_weighted")
-    plain.add_node("small")
-    before = plain.copy()
-    with pytest.warns(RuntimeWarning, match="variant='ketama_weighted'"):
-        plain.add_node("large", weight=2)
-    assert plain.moved(before) > 0.5
-    plain.remove_node("small")
-    with pytest.warns(RuntimeWarning, match="moved most keys"):
-        plain.remove_node("large")
+    plain = Ketama(servers)
+    for ring in plain, plain.copy(), pickle.loads(pickle.dumps(plain)):
+        with pytest.raises(ConfigError, match="variant='ketama_weighted'"):
+            ring.add_node("large", weight=2)
+        assert list(ring) == servers
+    chosen, weighted = Ketama(servers, variant="ketama"), Ketama(servers, variant="ketama_weighted")
+    chosen.add_node("large", weight=2)
     weighted.add_node("large", weight=2)
-    assert weighted.moved(Ketama(servers, variant="ketama_weighted")) < 0.3
+    assert weighted.moved(Ketama(servers, variant="ketama_weighted")) < 0.3 < chosen.moved(plain)
+    mixed = Ketama(chosen.weights)
+    mixed.add_node("larger", weight=3)
+    mixed.remove_node("larger")
+    with pytest.warns(RuntimeWarning, match="moved most keys"):
+        mixed.remove_node("large")
+
+
+def test_pymemcache_adds_weighted_servers_in_any_order() -> None:
+    template = Ketama({"a:1": 1, "b:1": 1, "c:1": 2})
+    hasher = MemcacheHasher(template)
+    for server in template:
+        hasher.add_node(server)
+    assert [hasher.get_node(str(key)) for key in range(100)] == template.get_many(range(100))
+
+
+@pytest.mark.parametrize("make", [ConsistentHash, BoundedLoad])
+def test_a_weight_too_small_for_a_point_is_refused_unless_it_was_stored(make: Any) -> None:
+    with pytest.raises(ConfigError, match="too small for one point"):
+        make({"a": 0.01, "b": 0.001})
+    ring = make({"a": 0.001}, replicas=1000)
+    with pytest.raises(ConfigError, match="too small for one point"):
+        ring.add_node("b", 0.0009)
+    restore, (cls, nodes, names, _, *others), _ = ring.__reduce__()
+    assert restore(cls, nodes, names, [1e-6], *others).copy().get("key") == "a"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("make", [ConsistentHash, Ketama, Maglev, BoundedLoad])
+@settings(max_examples=20, deadline=None)
+@given(st.lists(st.lists(st.sampled_from("abcdef"), max_size=6), max_size=4))
+def test_any_series_of_changes_between_lookups_gives_the_same_ring(
+    make: Any, series: list[list[str]]
+) -> None:
+    ring = make(["z", "a", "b"])
+    for changes in series:
+        for node in changes:
+            (ring.remove_node if node in ring else ring.add_node)(node)
+        assert ring.get_many(range(300)) == make(list(ring)).get_many(range(300))
+
+
+def test_a_uuid_is_its_text() -> None:
+    ring = ConsistentHash(range(50))
+    ids = [uuid.UUID(int=number) for number in range(20)]
+    assert [*map(ring.get, ids)] == ring.get_many(ids) == ring.get_many(map(str, ids))
+    assert ring.get_n(ids[0], 3) == ring.get_n(str(ids[0]), 3)
 
 
 @pytest.mark.slow
@@ -231,7 +275,7 @@ def test_other_keys_are_refused(key: Any, kind: str) -> None:
             lambda key, ring=ring: ring.get_n(key, 1),
             lambda key, ring=ring: ring.get_many(["a", key]),
         ):
-            with pytest.raises(TypeError, match=f"a key is str, bytes or int, not {kind}"):
+            with pytest.raises(TypeError, match=f"a key is str, bytes, int or UUID, not {kind}"):
                 ask(key)
 
 

@@ -1,8 +1,7 @@
-"""Subclasses of rings, in the ordinary style and in that of earlier releases, and the classic attributes."""
+"""Subclasses of rings, and the classic attributes."""
 
 from __future__ import annotations
 
-import abc
 import copy
 import dataclasses
 import hashlib
@@ -76,9 +75,6 @@ def test_an_overridden_add_node_leaves_the_placement_as_it_is(base: Any) -> None
     added = []
 
     class Logged(base):
-        def __init__(self, nodes):
-            super().__init__(nodes)
-
         def add_node(self, node, weight=1):
             added.append(node)
             super().add_node(node, weight)
@@ -99,73 +95,25 @@ def test_an_add_node_that_needs_a_later_attribute_is_explained() -> None:
             super().__init__(nodes)
             self.log = []
 
-    with pytest.warns(RuntimeWarning, match=r"added without Logged\.add_node"):
-        assert list(Logged(NODES)) == NODES
     with pytest.raises(AttributeError, match="before that call"):
         Late(NODES)
 
 
-class Logging(ConsistentHash):
-    def add_node(self, node):
-        super().add_node(node)
-        self.log.append(node)
+def test_a_ring_that_is_not_built_names_the_missing_call() -> None:
+    class WithoutSuper(ConsistentHash):
+        def __init__(self, nodes):
+            self.given = nodes
 
+    class WithoutNodes(ConsistentHash):
+        def __init__(self, _nodes):
+            super().__init__()
 
-class WithNew(Logging):
-    def __new__(cls, prefix, count):
-        self = super().__new__(cls, (f"{prefix}{node}" for node in NODES[:count]), replicas=16)
-        self.log = []
-        return self
-
-
-class WithNewAndInit(WithNew):
-    def __init__(self, prefix, count):
-        self.first_owner = self.get(prefix * count)
-
-
-class WithoutSuper(Logging):
-    def __init__(self, nodes, **_):
-        nodes.clear()
-        self.log = []
-
-
-class WithEmptySuper(Logging):
-    def __init__(self, _nodes, **_):
-        super().__init__()
-        self.log = []
-
-
-class Mixin(abc.ABC):  # noqa: B024 - only its metaclass matters
-    def __init__(self, _nodes, **_):
-        self.log = []
-
-
-class WithMixin(Logging, Mixin):
-    pass
-
-
-@pytest.mark.parametrize(
-    "make",
-    [
-        lambda: WithNew("", 3),
-        lambda: WithNewAndInit("", 3),
-        lambda: WithoutSuper(list(NODES), replicas=16),
-        lambda: WithEmptySuper(iter(NODES), replicas=16),
-        lambda: WithMixin(NODES, replicas=16),
-    ],
-)
-def test_a_subclass_for_an_earlier_release_is_built_as_it_was(make: Any) -> None:
-    ring = make()
-    assert owners(ring) == owners(ConsistentHash(NODES, replicas=16))
-    ring.add_node("black")
-    assert ring.log == ["black"]
-
-
-def test_a_subclass_without_super_fails_when_it_is_built() -> None:
-    with pytest.raises(ConfigError):
-        WithoutSuper(["red", "red"])
-    with pytest.raises(TypeError, match=r"super\(\).__init__"):
-        WithoutSuper(list(NODES), colour="red")
+    ring = WithoutSuper(NODES)
+    for use in len, repr, copy.copy, pickle.dumps, owners, lambda ring: ring.add_node("black"):
+        with pytest.raises(TypeError, match=r"super\(\).__init__\(nodes\)"):
+            use(ring)
+    with pytest.raises(TypeError, match="nodes"):
+        WithoutNodes(NODES)
 
 
 def test_a_dataclass_and_a_ring_that_starts_empty_work() -> None:
@@ -178,7 +126,7 @@ def test_a_dataclass_and_a_ring_that_starts_empty_work() -> None:
 
     class Empty(ConsistentHash):
         def __init__(self):
-            super().__init__()
+            super().__init__([])
 
     assert (list(Shards(2)), list(Empty())) == ([0, 1], [])
 
@@ -221,13 +169,16 @@ def test_a_subclass_sets_the_number_of_virtual_nodes_anywhere() -> None:
 
 def test_a_subclass_keeps_data_of_its_own_under_the_classic_names() -> None:
     class Own(ConsistentHash):
-        def __init__(self, _nodes):
+        def __init__(self, nodes):
             self.virtual_nodes = {}
             self.virtual_node_number = {"red": 1}
             self.hash_function = hashlib.sha1
+            super().__init__(nodes)
 
-    with pytest.warns(RuntimeWarning, match="hash_function has no effect"):
-        ring = Own(NODES)
+        def get(self, key):
+            return super().get(key)
+
+    ring = Own(NODES)
     for each in (ring, copy.deepcopy(ring)):
         assert (each.virtual_nodes, each.virtual_node_number) == ({}, {"red": 1})
         assert (each.hash_function, owners(each)) == (hashlib.sha1, owners(ConsistentHash(NODES)))
@@ -242,7 +193,13 @@ def test_only_md5_can_be_assigned_as_the_hash_function() -> None:
     assert owners(ring) == owners(ConsistentHash(NODES))
 
 
-def test_lookups_that_bypass_an_overridden_get_warn_unless_they_are_asked_through_super() -> None:
+def test_settings_of_a_subclass_that_would_have_no_effect_are_refused() -> None:
+    for attributes in {"hash_function": hashlib.sha1}, {"virtual_node_number": 2.5}:
+        with pytest.raises(ConfigError, match=next(iter(attributes))):
+            type("Own", (ConsistentHash,), attributes)(NODES)
+
+
+def test_lookups_call_an_overridden_get_or_are_refused() -> None:
     class Failover(ConsistentHash):
         def get(self, key):
             return next(node for node in super().get_n(key, 2) if node != "red")
@@ -251,6 +208,8 @@ def test_lookups_that_bypass_an_overridden_get_warn_unless_they_are_asked_throug
         def get_many(self, keys):
             return [self.get(key) for key in keys]
 
-    with pytest.warns(RuntimeWarning, match="override get_many"):
-        assert Failover(NODES).get_many(KEYS) == owners(ConsistentHash(NODES))
+    ring = Failover(NODES)
+    assert ring.get_many(KEYS) == [NODES[at] for at in ring.get_many_indices(KEYS)] == owners(ring)
+    with pytest.raises(TypeError, match="override get_n"):
+        ring.get_n("key", 2)
     assert Complete(NODES).get_many(KEYS) == owners(ConsistentHash(NODES[1:]))

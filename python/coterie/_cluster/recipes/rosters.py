@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 import time
 import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -33,7 +34,7 @@ _ASK_INTERVAL = 1.0
 
 
 class Balancer(Protocol):
-    """The part of a `coterie.balance.Balancer` that a service uses."""
+    """The part of a `coterie.balance.Balancer` that a service uses. A ring has an adapter with it."""
 
     # The service that the balancer follows.
     _source: Any
@@ -60,9 +61,11 @@ class BaseService(Uncopied):
             self._follower.check()
             self._follower.roster.feed(balancer, balancer.backends if taken is None else taken)
 
-    def _resume(self, *, waits: bool) -> None:
+    def _resume(self, *, waits: bool = True) -> None:
         """Let the balancers follow the service again in a forked child. They call this at their first use."""
-        self._follower.resume(waits=waits)
+        asyncio = sys.modules.get("asyncio")
+        is_in_loop = asyncio is not None and asyncio._get_running_loop() is not None  # noqa: SLF001 - unlike the public function, it returns None without a loop
+        self._follower.resume(waits=waits and not is_in_loop)
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._follower.addresses())
@@ -146,7 +149,7 @@ class ServiceCopy(LocalCopy):
             return []
         if self.roster.balancers and not (is_blocking and origin_of(self.core) is not None):
             raise StoppedError(
-                f"after a fork, this balancer cannot follow the service {self.name!r}: create it in the child, or from a client of coterie.connect, or from list(service) to keep fixed addresses"
+                f"after a fork, this balancer or ring cannot follow the service {self.name!r}: create it in the child, or from a client of coterie.connect, or from list(service) to keep fixed addresses"
             )
         return self.roster.take_balancers()
 
@@ -237,8 +240,9 @@ class Roster:
         if now > self.answer_due or now < self.unsettled_until:
             vanished = {*self.addresses.values()} - {*addresses.values()}
             self.reprieved |= dict.fromkeys(vanished, now + min(self._ttl, _REPRIEVE))
-        for address in addresses.values():
-            self.reprieved.pop(address, None)
+        if self.reprieved:
+            for address in addresses.values():
+                self.reprieved.pop(address, None)
         self.addresses = addresses
         # An address has two keys if its process has restarted before the old lease has expired.
         self.listed = [*dict.fromkeys([*addresses.values(), *self.reprieved])]
@@ -259,7 +263,7 @@ class Roster:
     def _update(self, balancer: Balancer, before: set[Any]) -> None:
         """Add new addresses to a balancer, and remove those that are gone. Its other backends stay."""
         now = self.backends
-        known = balancer.backends
+        known = {*balancer.backends}
         # Additions come first, so that the balancer is not empty while one address replaces another.
         changes = [(balancer.add, address) for address in now if address not in known]
         changes += [(balancer.remove, address) for address in before - {*now} if address in known]

@@ -38,7 +38,7 @@ class Service(BaseService, Closing):
     """A collection of the addresses that offer a service, which stays up to date.
 
     Created by `coterie.client.Client.service`. You can pass it as the `backends` of any balancer in
-    `coterie.balance`, including ``Hashed(Maglev(service))``. The balancer then follows its changes. As a
+    `coterie.balance`, or as the `nodes` of a ring. The balancer or ring then follows its changes. As a
     context manager, the service is closed at the end of the block.
 
     After an outage, running servers register again automatically. See "Services during an outage" in :doc:`/services`.

@@ -193,7 +193,7 @@ def test_a_balancer_keeps_its_last_backend_while_the_list_is_briefly_empty(
     eventually(lambda: not balancer.backends)
 
 
-@pytest.mark.parametrize("kind", [Anchor, BoundedLoad, ConsistentHash, Ketama, Maglev, Rendezvous])
+@pytest.mark.parametrize("kind", [BoundedLoad, ConsistentHash, Ketama, Maglev, Rendezvous])
 def test_a_hashed_balancer_follows_the_service_of_its_ring(client: Client, kind: Any) -> None:
     web = client.service("web")
     balancer = Healthy(Hashed(kind(web)))
@@ -215,20 +215,41 @@ def test_a_balancer_catches_up_with_the_service_and_keeps_other_nodes_of_its_rin
         web.register("new:80")
         web.unregister("old:80")
         assert Healthy(Hashed(ring)).backends == ["static:80", "new:80"]
-    assert Hashed(ring).backends == ["old:80", "static:80"]
+    assert Hashed(ring).backends == ["static:80"]
 
 
-def test_a_ring_that_cannot_follow_a_service_says_so(
-    client: Client, caplog: pytest.LogCaptureFixture
-) -> None:
+@pytest.mark.parametrize("kind", [BoundedLoad, ConsistentHash, Ketama, Maglev, Rendezvous])
+def test_a_ring_follows_a_service_and_its_copy_does_not(client: Client, kind: Any) -> None:
     web = client.service("web")
-    with pytest.warns(RuntimeWarning, match="cannot follow a service"):
-        Hashed(Jump(web))
-    balancer = Hashed(Anchor(web, capacity=1))
+    for address in "a:80", "b:80", "c:80":
+        web.register(address)
+    eventually(lambda: len(web) == 3)
+    ring = kind(client.service("web"))
+    before = ring.copy()
+    web.unregister("a:80")
+    web.register("d:80")
+    eventually(lambda: ring.nodes == {"b:80", "c:80", "d:80"})
+    fixed = kind(["b:80", "c:80", "d:80"])
+    assert ring.get_many(range(100)) == [*map(ring.get, range(100))] == fixed.get_many(range(100))
+    assert ring.get_n("key", 2) == fixed.get_n("key", 2)
+    assert before.nodes == {"a:80", "b:80", "c:80"}
+
+
+def test_an_address_returns_to_a_ring_with_its_weight(client: Client) -> None:
+    web = client.service("web")
     web.register("a:80")
-    web.register("b:80")
-    eventually(lambda: "'b:80' could not be added" in caplog.text)
-    assert balancer.backends == ["a:80"]
+    eventually(lambda: list(web))
+    ring = ConsistentHash(web, weights={"a:80": 3})
+    web.unregister("a:80")
+    assert not ring
+    web.register("a:80")
+    eventually(lambda: ring.weights == {"a:80": 3})
+
+
+@pytest.mark.parametrize("kind", [Anchor, Jump])
+def test_a_ring_that_depends_on_the_order_of_changes_refuses_a_service(client: Client, kind: Any) -> None:
+    with pytest.raises(coterie.ConfigError, match="cannot follow a service"):
+        kind(client.service("web"))
 
 
 # ── Cached functions ──────────────────────────────

@@ -11,6 +11,7 @@ client = coterie.connect(**settings)
 service = client.service(name)
 service.register("127.0.0.1:1")
 layered, hashed, proxied = Healthy(RoundRobin(service)), Hashed(Maglev(service)), RoundRobin(service)
+ring = Maglev(service)
 local = coterie.connect("memory:").service(name)
 local.register("127.0.0.1:3")
 stranded, fixed = RoundRobin(local), RoundRobin(list(local))
@@ -21,7 +22,9 @@ def child():
     with client.service(name) as own, Proxy("127.0.0.1:0", proxied):
         own.delete()
         own.register("127.0.0.1:2")
-        while {layered.pick(), layered.pick(), hashed.pick(1), *proxied.backends} != {"127.0.0.1:2"}:
+        while {layered.pick(), layered.pick(), hashed.pick(1), ring.get(1), *proxied.backends} != {
+            "127.0.0.1:2"
+        }:
             time.sleep(0.01)
     for balancer in stranded, stranded, stranded_layer:
         with pytest.raises(coterie.StoppedError, match="cannot follow the service"):
