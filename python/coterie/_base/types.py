@@ -21,6 +21,12 @@ Key: TypeAlias = str | bytes | UUID | SupportsIndex
 Weights: TypeAlias = Mapping[Item, SupportsFloat] | Sequence[SupportsFloat]
 
 
+def overrides(cls: type, name: str) -> bool:
+    """Return whether a class gets a method from the user's code, and not from Coterie."""
+    owner = next(base for base in cls.__mro__ if name in vars(base))
+    return owner.__module__.partition(".")[0] != "coterie"
+
+
 def check_int(name: str, value: object, least: int, most: int) -> None:
     """Raise a `ConfigError` unless a setting is an int within these bounds."""
     # Reject bools too. Python treats them as ints, but passing one as a count is a mistake.

@@ -6,7 +6,6 @@ import contextlib
 import copy
 import functools
 import operator
-import sys
 import warnings
 import weakref
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
@@ -52,7 +51,7 @@ class BackendSource(Protocol):
     """Keeps the backends of balancers current, as `coterie.client.Service` does."""
 
     def feed(self, balancer: Balancer[Backend], taken: Iterable[Backend] | None) -> None: ...
-    def _resume(self, *, waits: bool) -> None: ...
+    def _resume(self) -> None: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -629,9 +628,7 @@ def follow(balancer: Balancer[Backend], source: object, taken: Iterable[Backend]
 def resume(balancer: Balancer[Backend]) -> None:
     """Follow the service again in a forked child, and undo `_leave_parent`."""
     if (service := service_of(balancer)) is not None:
-        asyncio = sys.modules.get("asyncio")
-        is_in_loop = asyncio is not None and asyncio._get_running_loop() is not None  # noqa: SLF001 - unlike the public function, it returns None without a loop
-        service._resume(waits=not is_in_loop)  # noqa: SLF001 - private because only balancers call it
+        service._resume()  # noqa: SLF001 - private because only balancers and rings call it
     # Only now, so that each use raises the error of a service that cannot be followed.
     _inherited.discard(balancer)
     for name in _FIRST_USES:

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, SupportsFloat
 from coterie import _coterie
 from coterie._base.address import safe_repr
 from coterie._base.types import Weights
-from coterie._base.warning import warn_caller
 from coterie.balance._balancer import Backend, Balancer, Clock, Labels, check_positive, checked_seed, follow
 from coterie.balance._layers import Healthy, Trusted
 from coterie.balance._overrides import overrides
@@ -305,15 +304,7 @@ class Hashed(Balancer[Backend]):
                 "override the balancer's pick instead"
             )
         # Copy the ring, so that the caller cannot add backends for which the balancer has no counters.
-        ring = ring.copy()
-        source = ring._source  # noqa: SLF001 - a ring's service is not public
-        ring._source = None  # noqa: SLF001 - the same
-        if source is not None and ring.laws.removes != "any":
-            warn_caller(
-                f"{type(ring).__name__} can remove only its last node, so it cannot follow a service; "
-                "use another ring, or make this one from list(service)"
-            )
-            source = None
+        ring, source = ring._copy_with_source()  # noqa: SLF001 - a ring's service is not public
         self._construct_policy(ring=ring, clock=clock)
         self._constructor_options = {"clock": clock}
         self._ring = ring

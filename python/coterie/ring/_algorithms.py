@@ -12,7 +12,7 @@ from coterie._base.types import Key, Weights, checked_weight
 from coterie._base.warning import warn_caller
 from coterie.exceptions import ConfigError
 from coterie.ring import _classic
-from coterie.ring._ring import Laws, Names, Node, Ring
+from coterie.ring._ring import Laws, Names, Node, Ring, _name_of
 
 Choice = TypeVar("Choice", bound=str)
 
@@ -159,7 +159,7 @@ class Ketama(Ring[Node]):
     def add_node(self, node: Node, weight: SupportsFloat = 1) -> None:
         """Add a node, as `Ring.add_node` does."""
         weight = checked_weight(node, weight)
-        if weight != 1 and self._has_guarded_layout() and not self._was_given(node):
+        if weight != 1 and self._has_guarded_layout() and not self._may_switch_layout(node):
             raise ConfigError(
                 f"the weight {weight:g} of {safe_repr(node)} would move most keys, because libmemcached has another "
                 "layout while all weights are 1; build the ring with variant='ketama_weighted', which has one layout, "
@@ -169,9 +169,12 @@ class Ketama(Ring[Node]):
 
     def remove_node(self, node: Node) -> None:
         """Remove a node, as `Ring.remove_node` does."""
+        name = self._name_of_present(node)
         was_unweighted = self._has_guarded_layout()
         super().remove_node(node)
         if not was_unweighted and self._has_guarded_layout():
+            # The node may return, because that is how a weight is changed.
+            self._settings = self._settings | {"_last_weighted": name}
             warn_caller(
                 "this removal has moved most keys, because libmemcached has another layout while all weights are 1. "
                 "If weights may differ, use variant='ketama_weighted' from the start"
@@ -182,10 +185,11 @@ class Ketama(Ring[Node]):
         # With fewer than two nodes, no key moves between them.
         return len(self) > 1 and "_guards_layout" in self._settings and set(self._state()[2]) == {1}
 
-    def _was_given(self, node: Node) -> bool:
-        """Return whether a node is one of the constructor's, which is added now or returns to its service."""
-        subscription = self._subscription
-        return hasattr(self, "_is_filling") or (subscription is not None and node in subscription.weights)
+    def _may_switch_layout(self, node: Node) -> bool:
+        """Return whether a node is one of the constructor's, or returns to a ring that had its weight."""
+        if hasattr(self, "_is_filling") or (self._subscription and node in self._subscription.weights):
+            return True
+        return self._settings.get("_last_weighted") == _name_of(node, self._name_function)
 
 
 class Jump(Ring[Node]):

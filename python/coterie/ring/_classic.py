@@ -13,7 +13,7 @@ from collections.abc import Callable
 from numbers import Integral, Number
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from coterie._base.subclassing import overrides
+from coterie._base.types import overrides
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:

@@ -23,8 +23,7 @@ from typing import (
 from coterie import _coterie
 from coterie._base.address import safe_repr
 from coterie._base.former import keep_pickled_paths
-from coterie._base.subclassing import overrides
-from coterie._base.types import Key, Weights, checked_weight, weighed
+from coterie._base.types import Key, Weights, checked_weight, overrides, weighed
 from coterie.exceptions import ConfigError, UnknownNodeError
 from coterie.ring._display import SLICES, ring_html
 from coterie.ring._following import Subscription
@@ -117,7 +116,7 @@ class Ring(_coterie.Ring, Generic[Node]):
     (True, 3, True, ['red', 'green', 'blue'])
     """
 
-    __slots__ = ("__weakref__", "_is_filling", "_name_function", "_settings", "_source", "_subscription")
+    __slots__ = ("__weakref__", "_is_filling", "_name_function", "_settings", "_subscription")
 
     laws: ClassVar[Laws]
     # Set only while the constructor calls `add_node`.
@@ -125,8 +124,6 @@ class Ring(_coterie.Ring, Generic[Node]):
     _name_function: Callable[[Node], str]
     _settings: dict[str, Any]
     _subscription: Subscription | None
-    # In a copy: the service of its origin, and the nodes that came from it. A `Hashed` balancer follows it.
-    _source: tuple[object, list[Node]] | None
 
     if TYPE_CHECKING:
         # These methods are inherited from the compiled class, so that a lookup runs no Python code.
@@ -333,20 +330,25 @@ class Ring(_coterie.Ring, Generic[Node]):
     def copy(self) -> Self:
         """Return an independent copy of the ring, with the same placement. Like a pickle, it follows no service."""
         copied = _coterie.Ring.__new__(type(self))
-        subscription = getattr(self, "_subscription", None)
-        before = subscription.taken.copy() if subscription else set()
         copied._compile_as_copy(self)  # noqa: SLF001 - another object of this class
         attributes, slots = self._own_attributes()
         if attributes:
             vars(copied).update(attributes)
         slots.update(_settings=self._settings, _name_function=self._name_function, _subscription=None)
-        # The service may have added or removed a node during the copy.
-        slots["_source"] = subscription and (subscription._source, [*before | subscription.taken])  # noqa: SLF001 - a part of this class
         for name, value in slots.items():
             object.__setattr__(copied, name, value)
         return copied
 
     __copy__ = copy
+
+    def _copy_with_source(self) -> tuple[Self, tuple[object, list[Node]] | None]:
+        """Return a copy, and the service that this ring follows, with the copy's nodes that came from it."""
+        if (subscription := getattr(self, "_subscription", None)) is None:
+            return self.copy(), None
+        # The service may add or remove a node during the copy.
+        before = subscription.taken.copy()
+        copied = self.copy()
+        return copied, (subscription._source, [*before | subscription.taken])  # noqa: SLF001 - shared with services
 
     def _own_attributes(self) -> tuple[dict[str, Any], dict[str, Any]]:
         """Return the attributes of a subclass: those in ``__dict__``, and those in slots."""

@@ -112,6 +112,7 @@ def test_a_default_ketama_ring_refuses_the_weight_that_would_reshuffle_it() -> N
     mixed.remove_node("larger")
     with pytest.warns(RuntimeWarning, match="moved most keys"):
         mixed.remove_node("large")
+    mixed.add_node("large", weight=4)
 
 
 def test_pymemcache_adds_weighted_servers_in_any_order() -> None:

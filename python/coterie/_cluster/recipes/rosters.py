@@ -61,11 +61,11 @@ class BaseService(Uncopied):
             self._follower.check()
             self._follower.roster.feed(balancer, balancer.backends if taken is None else taken)
 
-    def _resume(self, *, waits: bool = True) -> None:
+    def _resume(self) -> None:
         """Let the balancers follow the service again in a forked child. They call this at their first use."""
         asyncio = sys.modules.get("asyncio")
         is_in_loop = asyncio is not None and asyncio._get_running_loop() is not None  # noqa: SLF001 - unlike the public function, it returns None without a loop
-        self._follower.resume(waits=waits and not is_in_loop)
+        self._follower.resume(waits=not is_in_loop)
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._follower.addresses())
