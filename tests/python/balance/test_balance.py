@@ -354,7 +354,7 @@ def test_a_request_without_a_key_is_refused() -> None:
     for balancer in (Hashed(ring.Maglev(NODES)), Healthy(Hashed(ring.BoundedLoad(NODES)))):
         with pytest.raises(TypeError, match="needs a key"):
             balancer.pick()
-        with pytest.raises(TypeError, match="str, bytes or int"):
+        with pytest.raises(TypeError, match="str, bytes, int or UUID"):
             balancer.pick(1.5)  # type: ignore[arg-type]
         assert balancer.stats().picks == 0
 
