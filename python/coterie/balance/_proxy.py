@@ -24,12 +24,6 @@ from coterie import _coterie
 from coterie._base import fork_hooks  # noqa: F401 - see above
 from coterie._base.address import safe_repr, split_listener
 from coterie._base.exports import public
-from coterie._base.subclassing import (
-    CONSTRUCTION_SLOTS,
-    Subclassable,
-    built_attribute,
-    constructor,
-)
 from coterie._base.system.certificates import stored_authorities
 from coterie.balance._balancer import BackendStats, Balancer, service_of
 from coterie.balance._routes import (
@@ -139,7 +133,7 @@ class _Settings:
 
 
 @public("coterie.balance")
-class Proxy(Subclassable, _coterie.Proxy):
+class Proxy(_coterie.Proxy):
     """A reverse proxy that forwards HTTP/1.1 requests or TCP connections to the backends of a balancer.
 
     The proxy runs in its own thread and does not need the GIL. You can add and remove backends at any time.
@@ -235,7 +229,7 @@ class Proxy(Subclassable, _coterie.Proxy):
     Raises
     ------
     ConfigError
-        An argument is invalid, or a balancer overrides `pick`, which a proxy cannot call.
+        An argument is invalid, or a balancer overrides `pick` or `done`, which a proxy cannot call.
     OSError
         The address is in use, or a file cannot be read.
 
@@ -272,15 +266,14 @@ class Proxy(Subclassable, _coterie.Proxy):
     ['10.0.0.2:80', '10.0.0.3:80']
     """
 
-    __slots__ = (*CONSTRUCTION_SLOTS, "__dict__", "__weakref__")
+    __slots__ = ("__dict__", "__weakref__")
 
-    _addresses: list[str] = built_attribute()
-    _routed_upstreams: Upstreams = built_attribute()
-    _last: tuple[int, int, int, int, int, int] = built_attribute()
-    _settings: _Settings = built_attribute()
-    _checks: Route = built_attribute()
+    _addresses: list[str]
+    _routed_upstreams: Upstreams
+    _last: tuple[int, int, int, int, int, int]
+    _settings: _Settings
+    _checks: Route
 
-    @constructor
     def __init__(
         self,
         listen: str | Iterable[str],
@@ -370,13 +363,22 @@ class Proxy(Subclassable, _coterie.Proxy):
         self._last = (0, 0, 0, 0, 0, 0)
         self._routed_upstreams = routed
 
-    if not TYPE_CHECKING:  # type checkers would accept any attribute
+    if not TYPE_CHECKING:  # type checkers would accept any argument and any attribute
+
+        @functools.wraps(__init__, assigned=())  # `inspect.signature(Proxy)` reads this method
+        def __new__(cls, /, *_args: object, **_options: object) -> Self:
+            return super().__new__(cls)
 
         def __setattr__(self, name: str, value: object) -> None:
             # A subclass may keep its own attributes under the names of the arguments.
             if type(self) is Proxy:
                 refuse_assignment(name)
             super().__setattr__(name, value)
+
+        def __getattr__(self, name: str) -> object:
+            if name in Proxy.__annotations__:
+                raise TypeError("the proxy is not initialized; call super().__init__(listen, balancer) first")
+            return super().__getattribute__(name)
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("a proxy cannot be copied or pickled, because it owns its sockets; start another one")
@@ -511,7 +513,6 @@ class Proxy(Subclassable, _coterie.Proxy):
         timeout : float, default 30.0
             Seconds after which the connections of the remaining requests are closed.
         """
-        self._finish_construction()
         self._refuse_more()
         began = time.monotonic()
         while self._is_busy(began) and time.monotonic() < began + timeout:

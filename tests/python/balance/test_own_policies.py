@@ -225,6 +225,26 @@ def test_a_balancer_without_init_names_the_remedy(use: Any) -> None:
         use(Unbuilt(["a"]))
 
 
+def test_a_proxy_without_init_names_the_remedy() -> None:
+    class Unbuilt(balance.Proxy):
+        def __init__(self, listen):
+            self.given = listen
+
+    with pytest.raises(TypeError, match=r"super\(\).__init__"):
+        Unbuilt("127.0.0.1:0").stats()
+
+
+def test_a_proxy_or_a_hashed_balancer_refuses_a_method_that_it_cannot_call() -> None:
+    class Pinned(coterie.ring.Maglev):
+        def get(self, _key):
+            return "a"
+
+    with pytest.raises(TypeError, match="overrides get"):
+        Hashed(Pinned(["a", "b"]))
+    with pytest.raises(coterie.ConfigError, match="overrides done"):
+        balance.Proxy("127.0.0.1:0", type("Batching", (Late, RoundRobin), {})(["127.0.0.1:1"]))
+
+
 def test_a_method_with_another_signature_is_an_error_that_leaves_no_request_open() -> None:
     class Regional(RoundRobin):
         def pick(self, *, region):
