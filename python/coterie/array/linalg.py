@@ -573,7 +573,7 @@ def norm(x: ArrayLike, ord: Any = None, axis: Axes = None, keepdims: bool = Fals
     if len(axes) not in (1, 2) and (axis is not None or ord is not None):
         raise ValueError("Improper number of dimensions to norm.")
     if ord is None or (ord == "fro" and len(axes) == 2) or (ord == 2 and len(axes) == 1):
-        return elementwise.apply(np.sqrt, squares(x).sum(axes, keepdims=keepdims))
+        return elementwise.apply(np.sqrt, squares(x, axes).sum(axes, keepdims=keepdims))
     if len(axes) == 1:
         if isinstance(ord, str):
             raise ValueError(f"Invalid norm order {ord!r} for vectors")

@@ -178,3 +178,18 @@ def test_many_short_rows_of_float32_are_weighted(width):
     x, w, y = regression("f4", 200_000, width)
     lazy = da.asarray(x.astype("i2")).astype("f4")
     np.testing.assert_array_equal((lazy @ w - y).compute(), x @ w - y, strict=True)
+
+
+@pytest.mark.parametrize("dtype", ["bool", "uint8", "float16"])
+def test_einsum_sums_an_axis_of_one_operand_in_the_dtype_of_the_result(dtype: str) -> None:
+    counts, weights = np.full((20, 30), 201).astype(dtype), np.ones((20, 3))
+    found = da.einsum("ij,kl->ik", da.from_array(counts), da.from_array(weights))
+    np.testing.assert_array_equal(found.compute(), np.einsum("ij,kl->ik", counts, weights))
+
+
+def test_norms_and_weighted_sums_of_tall_float32_columns_keep_their_digits() -> None:
+    values = np.full((100_000, 2), 0.1, np.float32)
+    x, squares = da.from_array(values), (values.astype(float) ** 2).sum(0)
+    np.testing.assert_allclose(da.linalg.norm(x, axis=0).compute(), np.sqrt(squares), rtol=3e-7)
+    np.testing.assert_allclose(da.linalg.norm(x.T, axis=1).compute(), np.sqrt(squares), rtol=3e-7)
+    np.testing.assert_allclose(da.einsum("ij,ij->j", abs(x), x).compute(), squares, rtol=3e-7)

@@ -29,7 +29,7 @@ from coterie.array._routines import windows
 from coterie.array._routines.arguments import as_tuple, axis_of, check_split
 from coterie.array._routines.blocks import lengths_of
 from coterie.array._routines.elementwise import apply, asarray, astype, chunks_of, shape_of
-from coterie.array._routines.reductions import squared_magnitude
+from coterie.array._routines.reductions import count_along, squared_magnitude
 from coterie.array._runtime.dispatch import ignores_dask_masks, like
 
 __all__ = ["dot", "einsum", "matmul", "outer", "tensordot", "vdot"]
@@ -45,6 +45,8 @@ _SHORTEST_BLAS_ROW = 64
 _LARGEST_GRAM = 128 * 128
 # BLAS reads this much memory so quickly that Ctrl-C can wait for it.
 _BRIEF_BYTES = 512 << 20
+# A sum of more terms than this loses digits if it is added up in `float32`.
+_FEW_TERMS = 256
 
 
 @functools.cache
@@ -173,7 +175,9 @@ def _product(
         for x, axes in zip(arrays, letters, strict=True)
     )
     may_fuse = dtype is None and (name == "einsum" or not (has_short_rows or any(map(_suits_blas, arrays))))
-    fused = _weighted_sums(arrays, letters, output, kind) if may_fuse else None
+    # BLAS and NumPy add in the precision of the operands, but `einsum` of a computed array is as accurate as `sum`.
+    is_precise = name == "einsum" and not all(map(_is_stored, arrays))
+    fused = _weighted_sums(arrays, letters, output, kind, is_precise) if may_fuse else None
     if name != "einsum" and _is_large_gemv(arrays, letters, output, kind):
         whole = calls.whole(function, name, arrays, tuple(chunks), kind)
         result = whole if fused is None else from_node(fused, chunks, kind)
@@ -194,7 +198,11 @@ def _product(
 
 
 def _weighted_sums(
-    arrays: list[Array], terms: Sequence[Sequence[object]], output: Sequence[object], dtype: DType
+    arrays: list[Array],
+    terms: Sequence[Sequence[object]],
+    output: Sequence[object],
+    dtype: DType,
+    is_precise: bool,
 ) -> ArrayNode | None:
     """Return a product as a multiplication and a sum, if it uses each element of its larger operand once.
 
@@ -215,17 +223,31 @@ def _weighted_sums(
         ]
         return node(astype(x, dtype)).view(shape, axes)
 
-    sums = supported(ArrayNode.map("term", list(starmap(aligned, operands)), shape))
     kept = [letter for letter in lengths if letter in output]
+    count = math.prod(n for letter, n in lengths.items() if letter not in output)
+    name = "multiply" if is_precise and _loses_digits(dtype, count, math.prod(shape)) else "term"
+    sums = supported(ArrayNode.map(name, list(starmap(aligned, operands)), shape))
     if len(kept) < len(lengths):
         sums = supported(sums.fold("sum", [letter not in output for letter in lengths]))
     axes = [(output.index(letter), 0, 1) for letter in kept]
     return supported(sums.cast(dtype.str)).view([lengths.get(letter, 1) for letter in output], axes)
 
 
-def squares(x: Array) -> Array:
-    """Return ``abs(x) ** 2``, to be summed as the terms of a dot product are."""
-    if x.dtype not in ("f4", "f8") or is_unresolved(x):
+def _loses_digits(dtype: DType, count: int, size: int) -> bool:
+    """Whether the engine's dot products are less accurate than `sum`, for sums of `count` among `size` terms.
+
+    Such sums may run down the columns of a tile, whose terms are added one after another.
+    """
+    return dtype == "f4" and _FEW_TERMS < count < size
+
+
+def squares(x: Array, axes: tuple[int, ...]) -> Array:
+    """Return ``abs(x) ** 2``, to be summed along `axes` as the terms of a dot product are."""
+    if (
+        x.dtype not in ("f4", "f8")
+        or is_unresolved(x)
+        or _loses_digits(x.dtype, count_along(x, axes), x.size)
+    ):
         return squared_magnitude(x)
     return from_node(supported(ArrayNode.map("term", [node(x)] * 2, list(x.shape))), x.chunks, x.dtype)
 
@@ -366,7 +388,8 @@ def einsum(
     kind = np.result_type(*(x.dtype for x in arrays)) if dtype is None else np.dtype(dtype)
     if not all(np.can_cast(x.dtype, kind, casting) for x in arrays):
         raise TypeError(f"einsum: an operand cannot be cast to {kind} according to the rule {casting!r}")
-    if len(arrays) == 2 and dtype is None and kind.char in "fdFD":
+    # If NumPy optimizes, it sums an axis that only one operand has in that operand's dtype, which may overflow.
+    if len(arrays) == 2 and dtype is None and kind.char in "fdFD" and all(x.dtype == kind for x in arrays):
         # NumPy calls BLAS only if it may optimize. That can copy the operands, which pays if each element is used often.
         lengths = {
             one: n
