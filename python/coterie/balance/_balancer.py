@@ -26,7 +26,7 @@ from typing import (
 from coterie import _coterie
 from coterie._base.address import safe_repr
 from coterie._base.system import at_fork
-from coterie._base.types import Key, Weights, checked_weight, weighed
+from coterie._base.types import Key, Weights, checked_weight, overrides, weighed
 from coterie.balance._display import balancer_html
 from coterie.balance._overrides import (
     Observation,
@@ -35,7 +35,6 @@ from coterie.balance._overrides import (
     is_open,
     listed_exclusions,
     observed_changes,
-    overrides,
 )
 from coterie.exceptions import ConfigError, RequestError, UnknownNodeError
 

@@ -50,12 +50,6 @@ def is_open(changes: list[tuple[object, int]], backend: object) -> bool:
     return changes.count((backend, 1)) > changes.count((backend, -1))
 
 
-def overrides(cls: type, name: str) -> bool:
-    """Return whether a class gets a method from the user's code, and not from Coterie."""
-    owner = next(base for base in cls.__mro__ if name in vars(base))
-    return owner.__module__.partition(".")[0] != "coterie"
-
-
 def listed_exclusions(exclude: Iterable[Backend] | None) -> list[Backend]:
     """Return the argument `exclude` as a list."""
     if isinstance(exclude, (str, bytes)):

@@ -9,10 +9,9 @@ from typing import TYPE_CHECKING, SupportsFloat
 
 from coterie import _coterie
 from coterie._base.address import safe_repr
-from coterie._base.types import Weights
+from coterie._base.types import Weights, overrides
 from coterie.balance._balancer import Backend, Balancer, Clock, Labels, check_positive, checked_seed, follow
 from coterie.balance._layers import Healthy, Trusted
-from coterie.balance._overrides import overrides
 from coterie.exceptions import ConfigError, StoppedError
 
 if TYPE_CHECKING:

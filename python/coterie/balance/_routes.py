@@ -15,9 +15,9 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 from coterie._base.address import safe_repr, split_origin
 from coterie._base.exports import public
 from coterie._base.system import refuse_on_windows
+from coterie._base.types import overrides
 from coterie.balance._attempts import FAILURES
 from coterie.balance._balancer import Balancer, follow, layers, resume, service_of
-from coterie.balance._overrides import overrides
 from coterie.balance._policies import Hashed, LeastConnections
 from coterie.exceptions import ConfigError
 from coterie.ring import Maglev

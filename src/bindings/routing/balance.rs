@@ -125,7 +125,7 @@ type BackendState = (Py<PyAny>, f64, u64, u64, u64, Option<f64>, bool, Option<St
 impl PyBalancer {
     /// Create a balancer that has yet to be built by `_compile_policy`.
     #[new]
-    #[pyo3(signature = (*_args, **_options))]
+    #[pyo3(signature = (*_args: "Any", **_options: "Any"))]
     fn new(_args: &Bound<'_, PyTuple>, _options: Option<&Bound<'_, PyDict>>) -> PyResult<Self> {
         Ok(Self { layer: OnceLock::new() })
     }

@@ -92,7 +92,7 @@ type NodeRow = (String, f64, f64);
 impl PyRing {
     /// Create a ring that has yet to be built by `_compile_nodes` or `_compile_as_copy`.
     #[new]
-    #[pyo3(signature = (*_args, **_options))]
+    #[pyo3(signature = (*_args: "Any", **_options: "Any"))]
     fn new(_args: &Bound<'_, PyTuple>, _options: Option<&Bound<'_, PyDict>>) -> PyResult<Self> {
         Ok(Self {
             snapshot: ArcSwap::from_pointee(RingSnapshot::empty()),
