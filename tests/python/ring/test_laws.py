@@ -97,7 +97,7 @@ def test_the_answer_is_the_same_in_another_process(make: Callable[..., Ring[Any]
     program = (
         "import pickle, sys, hashlib\n"
         "ring, keys = pickle.load(sys.stdin.buffer)\n"
-        "rebuilt = type(ring)(set(ring), **ring._settings)\n"
+        "rebuilt = type(ring)(set(ring), **{k: v for k, v in ring._settings.items() if k[0] != '_'})\n"
         "answer = [','.join(r.get_many(keys)) for r in (ring, rebuilt)]\n"
         "print(*(hashlib.sha256(text.encode()).hexdigest() for text in answer))"
     )
