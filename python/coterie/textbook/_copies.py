@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from typing import Any, NamedTuple
 
+from coterie._base.warning import warn_caller
 from coterie._coterie import TextbookReplication
 from coterie.exceptions import UnavailableError
 from coterie.sim import Player
@@ -91,6 +92,8 @@ class Copies:
         self._earlier_holders: dict[int, _Holder] = {}
         # The backups whose `set_backup` has changed their `data`, by id.
         self._merging: dict[int, object] = {}
+        # The restarted nodes of other classes than `Node`, by id. A `Node` keeps its own record.
+        self._restarted: dict[int, object] = {}
         # Whether the members have a view, and the last write.
         self._has_begun = False
         # The nodes, and the running ones, for which the view was started.
@@ -121,6 +124,8 @@ class Copies:
         """
         with self._lock:
             running = list(filter(is_running, nodes))
+            for node in without(nodes, running):
+                self.note_restart(node)
             basis = self._view_basis
             if not (
                 basis and basis[0] is nodes and is_same_list(basis[1], running) and wanted is self._view[0]
@@ -129,9 +134,19 @@ class Copies:
                 self._change_view(nodes, running, wanted)
                 self._view_basis = (nodes, running)
             for node in self._view:
-                if getattr(node, "data", True) is None:
-                    self._restore_if_lost(node)
+                if self._take_restart(node) and getattr(node, "data", True) is None:
+                    self._restore(node)
+            if self._holders and id(self._view[0]) not in self._holders:  # its `set_data` has raised
+                self._promote(self._view[0])
+            self._catch_up()
             return self._view[0]
+
+    def note_restart(self, node: object) -> None:
+        """Record that a node was stopped or started, so that it gets the last write back if its `data` is None."""
+        if isinstance(node, Node):
+            node._has_restarted = True  # noqa: SLF001 - the node's own writes reset it
+        else:
+            self._restarted[id(node)] = node
 
     def read(self) -> object:
         """Return the value of the view's primary."""
@@ -143,7 +158,10 @@ class Copies:
             return require(primary, "data", "be read before the first write")
 
     def write(self, value: object, *, sets_primary: bool = True) -> None:
-        """Write a value to all nodes of the view. If the primary raises an exception, nothing is written."""
+        """Write a value to all nodes of the view. If the primary raises an exception, nothing is written.
+
+        If a backup raises one, the others get the write before it is raised again.
+        """
         with self._lock:
             primary, *backups = self._view
             for node in backups:
@@ -157,7 +175,11 @@ class Copies:
             self._earlier_holders = self._holders
             self._holders = {}
             self._note(primary, before, has_backup=False)
-            self._deliver(backups)
+            for node, error in self._deliver(backups):
+                error.add_note(
+                    f"The primary has the value. The backup {node!r} catches up at the next read or write."
+                )
+                raise error
 
     def write_if_new(self, value: object) -> None:
         """Write a value, but pass over the nodes that have it."""
@@ -181,6 +203,8 @@ class Copies:
             # Only nodes that were removed have the last write, so one of them hands it over.
             self.enter([leaving[0], *nodes], leaving[0])
             holders = running
+        # The protocol has brought the write to the whole view, also to a backup whose `set_backup` has raised.
+        holders = holders or without(running, without(running, self._view))
         if without(nodes, self._members.nodes):
             self._members = _Members(nodes)
             self._has_begun = False
@@ -194,17 +218,22 @@ class Copies:
         if is_among(wanted, running):
             self._begin(wanted, running)
 
-    def _restore_if_lost(self, node: Any) -> None:
-        """Give the last write back to a node whose `data` is None, if a restart may have cleared it."""
+    def _take_restart(self, node: object) -> bool:
+        """Return whether a restart of the node was seen since the last call, and no write has followed it."""
+        if isinstance(node, Node):
+            return bool(vars(node).pop("_has_restarted", False))
+        return self._restarted.pop(id(node), None) is not None
+
+    def _restore(self, node: Any) -> None:
+        """Give the last write back to a node that has lost it."""
         holder = self._holders.get(id(node))
-        if holder is None or holder.data is None or not _may_have_restarted(node):
+        if holder is None or holder.data is None:
             return
         if node is self._view[0]:
             require(node, "set_data", "be the primary")(self._members.value_at(node))
             self._note(node, None, has_backup=False)
         else:
             self._holders[id(node)] = holder._replace(has_backup=False)
-            self._deliver([node])
 
     def _begin(self, primary: Any, running: list[Any]) -> None:
         view = [primary, *without(running, [primary])]
@@ -219,7 +248,7 @@ class Copies:
         if self._holders:
             if is_promoted:
                 self._promote(primary)
-            self._deliver(view[1:])
+            self._catch_up()
 
     def _promote(self, node: Any) -> None:
         if not (hasattr(node, "data") and self._is_unchanged(node)):
@@ -227,20 +256,33 @@ class Copies:
             require(node, "set_data", "be the primary")(self._members.value_at(node))
             self._note(node, before, has_backup=True)
 
-    def _deliver(self, backups: list[Any]) -> None:
-        """Give the last write to the backups that lack it."""
+    def _catch_up(self) -> None:
+        """Give the last write to the backups that lack it. One that fails must not block a read or a newer write."""
+        if self._holders:
+            for node, error in self._deliver(self._view[1:]):
+                warn_caller(f"the backup {node!r} lacks the last write: its set_backup has raised {error!r}")
+
+    def _deliver(self, backups: list[Any]) -> list[tuple[object, Exception]]:
+        """Give the last write to the backups that lack it. Return those that have raised, with their errors."""
+        failures: list[tuple[object, Exception]] = []
         for node in backups:
             holder = self._holders.get(id(node))
             if (holder and holder.has_backup) or not is_running(node):
                 continue
             before = _data_of(node)
-            require(node, "set_backup", "be a backup")(self._members.value_at(node))
+            set_backup = require(node, "set_backup", "be a backup")
+            try:
+                set_backup(self._members.value_at(node))
+            except Exception as error:  # noqa: BLE001 - the caller reports it
+                failures.append((node, error))
+                continue
             # A backup's `data` follows, too, unless its `set_backup` takes care of that.
             if not same(getattr(node, "data", None), before):
                 self._merging[id(node)] = node
             if hasattr(node, "data") and id(node) not in self._merging:
                 node.data = self._members.value_at(node)
             self._note(node, before, has_backup=True)
+        return failures
 
     def _note(self, node: object, before: object, *, has_backup: bool) -> None:
         data = _data_of(node)
@@ -256,15 +298,6 @@ class Copies:
         """Return whether a node has the last write, and nothing has changed its `data` since."""
         holder = self._holders.get(id(node))
         return holder is not None and same(getattr(node, "data", None), holder.data)
-
-
-def _may_have_restarted(node: object) -> bool:
-    """Return whether a node was started after its last write. The calls of a class's own `start` cannot be seen."""
-    start = getattr(type(node), "start", None)
-    last_call = getattr(node, "_last_call", None)
-    if start is Node.start:
-        return last_call == "start"
-    return start is not None and last_call != "write of None"
 
 
 def _data_of(node: object) -> object:

@@ -7,7 +7,7 @@ import secrets
 import threading
 from collections.abc import Iterable
 from functools import cached_property
-from typing import Any, Literal
+from typing import Any
 
 from coterie._coterie import textbook_receive, textbook_write
 from coterie.textbook._by_hand import Exchange, noted
@@ -86,8 +86,8 @@ class Node(Stoppable, Remembering):
     """
 
     _exchanges: tuple[Exchange, ...] = ()
-    # Which of `start`, `set_data` and `set_backup` was called last. It tells why `data` is None.
-    _last_call: Literal["start", "write", "write of None"] = "write"
+    # Whether the node was stopped or started since its last write. If so, a `data` of None was lost, not cleared.
+    _has_restarted = False
 
     def __init__(self, id: Any, weight: float = 0) -> None:
         self.id = id
@@ -102,8 +102,6 @@ class Node(Stoppable, Remembering):
         self.running = True
         # The values that this node can pass on without a write, oldest first. The last one has the current version.
         self._held: list[object] = [self.data]
-        # The positions in `_held` of the values that came from other nodes.
-        self._received_positions: set[int] = set()
         self._known: list[Any] = [self]
         self._gossip_writer = _new_writer()
         self._gossip_version = (0, 0)
@@ -125,8 +123,13 @@ class Node(Stoppable, Remembering):
 
     def start(self) -> None:
         """Start the node, or restart it with the state that it had."""
-        self._last_call = "start"
+        self._has_restarted = True
         super().start()
+
+    def stop(self) -> None:
+        """Stop the node, as a crash would. It sends and receives nothing until :meth:`start`."""
+        self._has_restarted = True
+        super().stop()
 
     def update_data(self, new_data: Any) -> None:
         """Replace the node's value."""
@@ -143,6 +146,7 @@ class Node(Stoppable, Remembering):
     def _hold(self, value: object) -> None:
         self.data = value
         self._held.append(value)
+        self._has_restarted = False
 
     def _ignores(self, what: str) -> bool:
         """Return whether the node is stopped. If so, print that the call has no effect."""
@@ -160,8 +164,7 @@ class Node(Stoppable, Remembering):
             is always the newer one.
         new_data : object
             The value. If the sender has this value or had it before, the sender only passes on its current value,
-            with the version of the original write. For an old value that it had received, a printed line says so.
-            Any other value is a new write of the sender.
+            with the version of the original write. Any other value is a new write of the sender.
 
         Examples
         --------
@@ -190,29 +193,19 @@ class Node(Stoppable, Remembering):
             if version != self._gossip_version:
                 self._gossip_version = version
                 self._hold(sender.data)
-                self._received_positions.add(len(self._held) - 1)
             self._exchanges = noted(self._exchanges, sender, sender.data, self.data)
         elif not same(self.data, value):
             self._write(value)
-            self._received_positions.add(len(self._held) - 1)
 
     def _prepare_to_send(self, value: object) -> None:
         """Give a version to a value that is sent for the first time."""
         if not same(self.data, self._held[-1]):  # `data` was assigned directly, or by `set_data`
             self._write(self.data)
         # Search the earlier values too, because a message may arrive after its sender has received a newer value.
-        last = len(self._held) - 1
-        position = next((index for index in range(last, -1, -1) if same(value, self._held[index])), None)
-        if position is None:
+        if not any(same(value, held) for held in reversed(self._held)):
             # A program that writes by sending may return to an earlier value, as in 1, 2, 1. So forget those values.
             self._held.clear()
-            self._received_positions.clear()
             self._write(value)
-        elif position < last and position in self._received_positions:
-            print(
-                f"Node {self.id} sends its newer value {self.data} instead of {value}: "
-                "call update_data to write an old value again"
-            )
 
     def update_weight(self, new_weight: float) -> None:
         """Change the node's weight. If it is running, the nodes that it knows elect a leader again."""
@@ -293,7 +286,7 @@ class Node(Stoppable, Remembering):
         with self._guard:
             if not self._ignores("the write"):
                 self.data = data
-                self._last_call = "write of None" if data is None else "write"
+                self._has_restarted = False
                 print(f"Node {self.id} set data to {data}")
 
     def set_backup(self, backup: Any) -> None:
@@ -301,7 +294,7 @@ class Node(Stoppable, Remembering):
         with self._guard:
             if not self._ignores("the backup"):
                 self.backup = backup
-                self._last_call = "write"
+                self._has_restarted = False
                 print(f"Node {self.id} set backup to {backup}")
 
     def join(self) -> None:
@@ -334,7 +327,6 @@ class Node(Stoppable, Remembering):
         # The copy and the original may both write, and no two writes may have the same version.
         self._gossip_writer = _new_writer()
         self._held = list(state.get("_held", ()))
-        self._received_positions = set(state.get("_received_positions", ()))
         for name in ("votes", "requests"):
             if type(state.get(name)) in (list, Tally):
                 setattr(self, name, Tally(state[name]))

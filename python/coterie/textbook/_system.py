@@ -216,6 +216,8 @@ class DistributedSystem(Playable):
         """Start all nodes."""
         for node in self._checked_nodes():
             node.start()
+            if "_copies" in vars(self) and getattr(node, "data", True) is None:
+                self._copies.note_restart(node)
 
     def stop(self) -> None:
         """Stop all nodes."""
@@ -228,26 +230,20 @@ class DistributedSystem(Playable):
             node.join()
 
     def run(self) -> Any:
-        """Decide on the value with the most votes, and send the votes to all nodes.
+        """Decide on the value for which a majority of all nodes has voted, and send the votes to all nodes.
 
         If there is no vote yet, all running nodes vote for 1. A vote that was counted once still counts after its
-        node has stopped, so a crash never changes a decision. Votes count together if they are equal and of one type,
-        or have the same `repr`.
+        node has stopped, so a crash never changes a decision. Equal votes count together.
 
         Returns
         -------
         object
-            The value with the most votes. In a tie, the value that the earliest node voted for wins.
+            The value that has won.
 
         Raises
         ------
         UnavailableError
-            Fewer than a majority of the nodes are running.
-
-        Warns
-        -----
-        RuntimeWarning
-            No majority of the nodes has voted for the winner.
+            Fewer than a majority of the nodes are running, or have voted for one value.
         """
         nodes = self._checked_nodes()
         self._counted = _votes.collect(nodes, list(self._counted))
@@ -357,12 +353,13 @@ class DistributedSystem(Playable):
         """Write a value: call ``set_data`` of the primary, and then ``set_backup`` of each running backup.
 
         A backup's ``data`` gets the value, too, unless its ``set_backup`` changes that attribute. A node that joins or
-        restarts catches up at the next read or write, also if its ``data`` is None after ``start()``.
+        restarts catches up at the next read or write, also if the restart has left its ``data`` None. So does a
+        backup that raises an exception, which this call raises after the other backups have the value.
 
         Parameters
         ----------
         data : object
-            Any object. Each node gets its own copy of a list, a dict or a set.
+            Any object. Each node gets its own copy of a value that compares by content.
 
         Raises
         ------

@@ -257,17 +257,13 @@ def test_zero_is_a_threshold():
 # Gossip
 
 
-def test_a_node_that_sends_an_old_value_of_another_node_names_update_data(capsys):
+def test_a_late_message_brings_the_senders_newer_value_and_no_advice(capsys):
     writer, relay, receiver = nodes_of(0, 0, 0)
     relay.receive_data(writer, "on")
-    writer.receive_data(relay, "off")
-    relay.receive_data(writer, "on")  # its own write
-    relay.receive_data(writer, "off")  # its current value
-    assert "update_data" not in capsys.readouterr().out
-    writer.update_data("dim")
-    receiver.receive_data(copy.deepcopy(writer), "off")
-    assert "Node 0 sends its newer value dim instead of off: call update_data" in capsys.readouterr().out
-    assert receiver.data == "dim"
+    relay.receive_data(writer, "off")
+    capsys.readouterr()
+    receiver.receive_data(relay, "on")
+    assert capsys.readouterr().out == "Node 2 received new data from Node 1: off\n"
 
 
 # Backups
@@ -287,9 +283,10 @@ class ClearedByStart(Server):
         self.running, self.data, self.backup = True, None, None
 
 
-@pytest.mark.parametrize("kind", [ClearedByStop, ClearedByStart])
 @pytest.mark.parametrize("positions", [[0], [1], [0, 1, 2]])
-@pytest.mark.parametrize("reads_meanwhile", [False, True])
+@pytest.mark.parametrize(
+    ("kind", "reads_meanwhile"), [(ClearedByStop, False), (ClearedByStop, True), (ClearedByStart, True)]
+)
 def test_a_node_that_restarts_empty_gets_the_newest_write_back(kind, positions, reads_meanwhile):
     system = DistributedSystem(map(kind, range(3)))
     for value in (0, ["tea"]):
@@ -302,6 +299,14 @@ def test_a_node_that_restarts_empty_gets_the_newest_write_back(kind, positions, 
         assert system.data == value
         assert [node.data for node in system.nodes] == [value] * 3
         assert [node.backup for node in system.backups] == [value] * 2
+
+
+def test_a_system_restores_the_objects_that_it_restarts():
+    system = DistributedSystem(map(ClearedByStart, range(2)))
+    system.set_data("x")
+    system.stop()
+    system.start()
+    assert (system.data, system.backups[0].backup) == ("x", "x")
 
 
 class Announcing(Node):
@@ -318,6 +323,61 @@ def test_a_primary_keeps_a_none_that_no_restart_has_caused(kind):
     system.start()
     system.primary.set_data(None)
     assert system.data is None
+
+
+@pytest.mark.parametrize(
+    ("kind", "clear"),
+    [
+        (Node, lambda node: node.update_data(None)),
+        (Announcing, lambda node: node.update_data(None)),
+        (Announcing, lambda node: setattr(node, "data", None)),
+        (ClearedByStart, lambda node: node.set_data(None)),
+    ],
+)
+def test_a_cleared_value_stays_cleared(kind, clear):
+    system = DistributedSystem(map(kind, range(2)))
+    system.start()
+    system.set_data("x")
+    for node in system.nodes:
+        clear(node)
+    assert (system.data, system.backups[0].data) == (None, None)
+
+
+class Flaky(Node):
+    is_broken = False
+
+    def set_backup(self, backup):
+        if self.is_broken:
+            raise OSError("disk full")
+        super().set_backup(backup)
+
+
+def after_failed_backup(count):
+    """Return a system whose first backup has raised for the write of "new"."""
+    system = DistributedSystem(map(Flaky, range(count)))
+    system.set_data("old")
+    system.nodes[1].is_broken = True
+    with pytest.raises(OSError, match="disk full") as raised:
+        system.set_data("new")
+    assert "Node(1) catches up" in raised.value.__notes__[0]
+    return system
+
+
+def test_a_backup_that_has_raised_holds_up_no_other_and_catches_up():
+    system = after_failed_backup(3)
+    assert [node.backup for node in system.backups] == ["old", "new"]
+    with pytest.warns(RuntimeWarning, match=r"Node\(1\) lacks the last write.*disk full"):
+        assert system.data == "new"
+    system.nodes[1].is_broken = False
+    assert (system.data, system.backups[0].backup) == ("new", "new")
+
+
+@pytest.mark.parametrize("count", [2, 3])
+def test_a_backup_that_has_raised_does_not_block_a_failover(count):
+    system = after_failed_backup(count)
+    system.nodes[1].is_broken = False
+    system.primary.stop()
+    assert [system.data, *(node.data for node in system.nodes)] == ["new"] * (count + 1)
 
 
 def test_each_write_calls_the_nodes_also_with_the_same_value(capsys):
