@@ -43,7 +43,8 @@ For all parts
       `ConfigError`, `EmptyRingError`, `InternalError`, `InvariantViolated`, `LockLostError`,
       `LockTimeoutError`, `NoBackendError`, `NotLeaderError`, `OverloadedError`, `QuotaError`,
       `RequestError`, `StoppedError`, `StorageError`, `TaskError`, `TaskTimeoutError`,
-      `UnavailableError`, `UnknownNodeError`, `UnknownOutcomeError` and `WorkerDiedError`.
+      `UnavailableError`, `UndeliveredDecisionError`, `UnknownNodeError`, `UnknownOutcomeError`
+      and `WorkerDiedError`.
 """
 
 # `scripts/api_pages.py` arranges the API reference by the map above.
@@ -101,6 +102,7 @@ from coterie.exceptions import (
     StorageError,
     TaskError,
     UnavailableError,
+    UndeliveredDecisionError,
     UnknownNodeError,
     UnknownOutcomeError,
     WorkerDiedError,
@@ -175,6 +177,7 @@ __all__ = [
     "TaskError",
     "TaskTimeoutError",
     "UnavailableError",
+    "UndeliveredDecisionError",
     "UnknownNodeError",
     "UnknownOutcomeError",
     "WorkerDiedError",

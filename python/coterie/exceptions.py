@@ -16,6 +16,7 @@
     │  ├─ AmbiguousClusterError           the URL names two clusters equally often
     │  └─ StoppedError                    the object is closed, or busy with another call
     ├─ UnknownOutcomeError                the request may or may not have taken effect
+    ├─ UndeliveredDecisionError           .committed, but .participants do not know: .resend()
     ├─ LockTimeoutError(TimeoutError)     the lock was not free within the timeout
     ├─ LockLostError                      .token of a lock that is no longer held
     ├─ UnavailableError(ConnectionError)  no quorum within the timeout; nothing changed
@@ -32,7 +33,7 @@ so they arrive intact from a worker process.
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Mapping
+from collections.abc import Callable, Hashable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Literal
 
 __all__ = [
@@ -56,6 +57,7 @@ __all__ = [
     "TaskError",
     "TaskTimeoutError",
     "UnavailableError",
+    "UndeliveredDecisionError",
     "UnknownNodeError",
     "UnknownOutcomeError",
     "WorkerDiedError",
@@ -266,6 +268,71 @@ class StoppedError(RequestError):
 
 class UnknownOutcomeError(CoterieError):
     """The request may have taken effect, or may still do so. Check the state before you retry."""
+
+
+class UndeliveredDecisionError(CoterieError):
+    """A decision is final, but sending it to some participants failed. Call `resend` instead of deciding again.
+
+    Attributes
+    ----------
+    committed : bool
+        Whether the decision is to commit.
+    participants : list
+        Those that may not know the decision. A pickled error has only their ``repr``, and cannot resend.
+
+    Examples
+    --------
+    >>> import coterie
+    >>> from coterie import textbook
+    >>> class Flaky(textbook.Participant):
+    ...     def receive(self, word):
+    ...         answer = super().receive(word)
+    ...         if self.told == ["prepare", "commit"]:
+    ...             raise ConnectionError
+    ...         return answer
+    >>> try:
+    ...     coterie.two_phase_commit(textbook.Coordinator(), [Flaky()])
+    ... except coterie.UndeliveredDecisionError as error:
+    ...     error.resend()
+    ...     print(error.committed, error.participants)
+    True []
+    """
+
+    committed: bool
+    participants: list[Any]
+    _resend: Callable[[], object] | None
+
+    def __init__(
+        self,
+        message: str = "",
+        *,
+        committed: bool = True,
+        participants: Iterable[object] = (),
+        resend: Callable[[], object] | None = None,
+        **fields: object,
+    ) -> None:
+        super().__init__(
+            message, committed=committed, participants=list(participants), _resend=resend, **fields
+        )
+
+    def resend(self) -> None:
+        """Send the decision to `participants` again, and raise this type of error if that fails for any.
+
+        A participant that raised after it had acted on the decision gets it twice.
+        """
+        if self._resend is None:
+            raise RuntimeError("a copy of this error cannot resend; call resend() where it was raised")
+        try:
+            self._resend()
+        except UndeliveredDecisionError as error:
+            self.participants = error.participants
+            raise
+        self.participants = []
+
+    def __reduce__(self) -> tuple[object, ...]:
+        # Participants may hold connections, and informing copies of them would finish nothing.
+        names = [each if isinstance(each, str) else repr(each) for each in self.participants]
+        return _rebuild, (type(self), self.args, {**vars(self), "participants": names, "_resend": None})
 
 
 class LockTimeoutError(CoterieError, TimeoutError):

@@ -22,40 +22,52 @@ _late_threads: set[MessageThread] = set()
 
 
 class MessageThread(threading.Thread):
-    """Runs calls in order, after the late threads of the same receiver have ended.
+    """Runs calls in order.
 
     Commits never share a thread, because concurrent ones would then share the participant's thread-local connection.
     """
 
-    def __init__(self, receiver: Hashable) -> None:
+    def __init__(self, receiver: Hashable, timeout: float) -> None:
         # A thread that is still busy must not keep the program from ending.
         super().__init__(name="coterie-commit", daemon=True)
         self.receiver = receiver
-        self._calls: queue.Queue[tuple[Callable[[], Any], Future[Any]] | None] = queue.Queue()
-        self._earlier = late_threads(receiver)
+        self.timeout = timeout
+        #: Whether an "abort" is queued behind a late call.
+        self.owes_abort = False
+        #: Whether a later commit has waited for this thread in vain.
+        self.is_lost = False
+        # The garbage collector may call `close`, and only this queue is reentrant.
+        self._calls: queue.SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None] = queue.SimpleQueue()
+        self._submitted = self._finished = 0
         self.start()
 
     @property
     def is_busy(self) -> bool:
         """Whether a call is running or queued."""
-        return self._calls.unfinished_tasks > 0
+        return self._finished < self._submitted
+
+    @property
+    def is_late(self) -> bool:
+        """Whether its commit has stopped waiting for a call."""
+        return self in _late_threads
 
     def submit(self, call: Callable[[], Any]) -> Future[Any]:
         """Queue a call."""
         future: Future[Any] = Future()
+        self._submitted += 1
         self._calls.put((call, future))
         return future
 
-    def call(self, call: Callable[[], Any], timeout: float) -> Any:
+    def call(self, call: Callable[[], Any]) -> Any:
         """Return the result of a call. If it takes too long, raise `TimeoutError`, and the thread is late from now on."""
         future = self.submit(call)
         try:
-            future.exception(timeout)
+            future.exception(self.timeout)
         except BaseException as error:  # also Ctrl-C
             with lateness_lock:
                 _late_threads.add(self)
             if isinstance(error, TimeoutError):
-                raise TimeoutError(f"there was no answer within {timeout} seconds") from None
+                raise TimeoutError(f"there was no answer within {self.timeout} seconds") from None
             raise
         return future.result()
 
@@ -64,25 +76,28 @@ class MessageThread(threading.Thread):
         self._calls.put(None)
 
     def run(self) -> None:
-        while self._earlier:
-            self._earlier.pop().join()
         for call, future in iter(self._calls.get, None):
             try:
                 result = call()
             except BaseException as error:  # noqa: BLE001 - the caller raises it again
-                self._calls.task_done()
+                self._finished += 1
                 future.set_exception(error)
             else:
-                self._calls.task_done()
+                self._finished += 1
                 future.set_result(result)
+            del call, future  # an idle thread must not keep its commit alive
         with lateness_lock:
             _late_threads.discard(self)
 
 
-def late_threads(receiver: Hashable) -> list[MessageThread]:
-    """Return the threads that still deliver a receiver's messages, although their commit no longer waits for them."""
+def wait_for_late_threads(receiver: Hashable, timeout: float | None) -> bool:
+    """Wait for a receiver's messages of earlier commits, each only once. Return whether an "abort" is still missing."""
     with lateness_lock:
-        return [thread for thread in _late_threads if thread.receiver == receiver]
+        threads = [thread for thread in _late_threads if thread.receiver == receiver and not thread.is_lost]
+    for thread in threads:
+        thread.join(timeout or thread.timeout)
+        thread.is_lost = thread.is_alive()
+    return any(thread.is_lost and thread.owes_abort for thread in threads)
 
 
 def is_late() -> bool:
@@ -91,10 +106,11 @@ def is_late() -> bool:
 
 
 @atexit.register
-def _wait_for_late_threads() -> None:
+def _wait_at_exit() -> None:
     """Give late participants a chance to get their "abort"."""
     deadline = time.monotonic() + _EXIT_TIMEOUT
-    for thread in _late_threads.copy():
+    threads = [thread for thread in _late_threads.copy() if not thread.is_lost]
+    for thread in threads:
         thread.join(max(deadline - time.monotonic(), 0))
-    if any(thread.is_alive() for thread in _late_threads.copy()):
-        _log.warning("the program ends while a participant is still busy, so it may never get its 'abort'")
+    if any(thread.is_alive() for thread in threads):
+        _log.warning("the program ends while a participant is still busy, so it may never get the decision")

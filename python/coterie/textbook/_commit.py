@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from coterie._base.message_thread import is_late, lateness_lock
-from coterie._base.warning import warn_caller
+from coterie.exceptions import ConfigError
 from coterie.sim import Player
 from coterie.textbook._by_hand import Exchange, commit_player, noted
 from coterie.textbook._playing import Playable
@@ -104,17 +104,18 @@ class Participant:
     """
 
     def __init__(self, *, agrees: bool = True) -> None:
+        for word in ("prepare", "query", "commit", "abort"):
+            if type(self).receive is Participant.receive and callable(getattr(type(self), word, None)):
+                raise ConfigError(
+                    f"{type(self).__name__}.{word} would never be called, because every message goes to `receive`: "
+                    "override receive(self, word), and call it from there"
+                )
         self.agrees = agrees
         self.told: list[str] = []
         self.committed: bool | None = None
 
     def receive(self, word: str) -> str | None:
         """Receive a message, and return the answer. Override this method to refuse, or to act on the decision."""
-        if type(self).receive is Participant.receive and callable(getattr(type(self), str(word), None)):
-            warn_caller(
-                f"{type(self).__name__}.{word} is not called, because every message goes to `receive`: "
-                "override receive(self, word), and call it from there"
-            )
         self.told.append(word)
         if word in {"commit", "abort"}:
             self.committed = word == "commit"

@@ -1,14 +1,18 @@
 """The threads in which the participants of an atomic commit get their messages."""
 
 import contextlib
+import gc
+import logging
+import pickle
 import sqlite3
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import pytest
 
-from coterie import three_phase_commit, two_phase_commit
+from coterie import UnavailableError, UndeliveredDecisionError, three_phase_commit, two_phase_commit
 from coterie.textbook import Coordinator, Participant
 from support.programs import run_python
 from support.waiting import TIMEOUT
@@ -46,7 +50,7 @@ class Held(Hooked):
 @pytest.mark.parametrize("agrees", [True, False])
 def test_a_participant_gets_all_messages_of_a_commit_in_one_thread_that_then_ends(commit, agrees):
     participants = [Hooked(), Hooked()]
-    assert commit(Coordinator(), [*participants, Participant(agrees=agrees)]) is agrees
+    assert commit(Coordinator(), [*participants, Participant(agrees=agrees)], timeout=TIMEOUT) is agrees
     for participant in participants:
         (thread,) = set(participant.threads)
         thread.join(TIMEOUT)
@@ -57,27 +61,110 @@ def test_concurrent_commits_of_a_participant_have_their_own_threads():
     both = threading.Barrier(2)
     shared = Hooked(prepare=lambda: both.wait(TIMEOUT))
     with ThreadPoolExecutor(2) as callers:
-        assert all(callers.map(lambda _: two_phase_commit(Coordinator(), [shared]), range(2)))
+        assert all(
+            callers.map(lambda _: two_phase_commit(Coordinator(), [shared], timeout=TIMEOUT), range(2))
+        )
 
 
-def test_the_log_names_the_timeout_that_a_sqlite_connection_needs(caplog):
+def fails(times):
+    errors = [ConnectionError()] * times
+
+    def hook():
+        if errors:
+            raise errors.pop()
+
+    return hook
+
+
+@pytest.mark.parametrize("commit", [two_phase_commit, three_phase_commit])
+def test_by_default_participants_commit_the_work_of_the_callers_thread(commit):
     with contextlib.closing(sqlite3.connect(":memory:")) as connection:
-        participant = Hooked(prepare=lambda: connection.execute("select 1"))
-        assert not two_phase_commit(Coordinator(), [participant])
-        assert "pass timeout=None" in caplog.text
-        assert two_phase_commit(Coordinator(), [participant], timeout=None)
+        connection.execute("create table t(n)")
+        connection.execute("insert into t values (1)")
+        assert commit(Coordinator(), [Hooked(commit=connection.commit)])
+        assert not connection.in_transaction
+
+
+@pytest.mark.parametrize("commit", [two_phase_commit, three_phase_commit])
+@pytest.mark.parametrize("timeout", [TIMEOUT, None])
+@pytest.mark.parametrize("word", ["commit", "abort"])
+def test_the_error_resends_a_decision_until_each_participant_has_it_once(commit, timeout, word):
+    once, twice = Hooked(**{word: fails(1)}), Hooked(**{word: fails(2)})
+    last = Participant(agrees=word == "commit")
+    with pytest.raises(UndeliveredDecisionError) as caught:
+        commit(Coordinator(), [once, twice, last], timeout=timeout)
+    error = caught.value
+    assert not isinstance(error, UnavailableError)
+    assert (error.committed, error.participants, last.told[-1]) == (word == "commit", [once, twice], word)
+    with pytest.raises(UndeliveredDecisionError):
+        error.resend()
+    assert error.participants == [twice]
+    error.resend()
+    error.resend()
+    assert [each.told.count(word) for each in (once, twice, last)] == [1, 1, 1]
+    assert len(set(twice.threads)) == 1
+
+
+def test_a_failed_abort_of_a_participant_that_has_refused_is_no_error():
+    refusing = Hooked(abort=fails(1))
+    refusing.agrees = False
+    assert not two_phase_commit(Coordinator(), [refusing])
+    assert not three_phase_commit(Coordinator(), [Hooked(query=fails(1), abort=fails(1))])
+
+
+def test_the_thread_that_would_resend_ends_with_the_error(monkeypatch):
+    monkeypatch.setattr(logging.getLogger("coterie.commit"), "disabled", True)  # a record keeps the traceback
+    participant = Hooked(commit=lambda: 1 / 0)
+    with contextlib.suppress(UndeliveredDecisionError):
+        two_phase_commit(Coordinator(), [participant], timeout=TIMEOUT)
+    thread = participant.threads[0]
+    deadline = time.monotonic() + TIMEOUT
+    while thread.is_alive() and time.monotonic() < deadline:
+        gc.collect()
+        thread.join(0.01)
+    assert not thread.is_alive()
+
+
+def test_a_pickled_error_keeps_the_outcome_but_cannot_resend():
+    with pytest.raises(UndeliveredDecisionError) as caught:
+        two_phase_commit(Coordinator(), [Hooked(commit=fails(1))])
+    copy = pickle.loads(pickle.dumps(caught.value))
+    assert (copy.committed, copy.participants) == (True, ["Hooked(agrees=True, committed=None)"])
+    with pytest.raises(RuntimeError, match="where it was raised"):
+        copy.resend()
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("timeout", [TIMEOUT, None])
-def test_an_abort_and_later_commits_wait_for_a_late_prepare(timeout):
+def test_a_commit_that_was_only_slow_is_not_resent():
+    gate = threading.Event()
+    slow = Hooked(commit=lambda: gate.wait(TIMEOUT))
+    with pytest.raises(UndeliveredDecisionError) as caught:
+        two_phase_commit(Coordinator(), [slow], timeout=SHORT)
+    gate.set()
+    caught.value.resend()
+    assert slow.told == ["prepare", "commit"]
+
+
+@pytest.mark.slow
+def test_the_next_commit_waits_for_a_late_prepare_and_its_abort():
     late = Held()
-    for _ in range(2):
-        assert not two_phase_commit(Coordinator(), [late], timeout=SHORT)
-    assert len(late.threads) == 1
-    assert two_phase_commit(Coordinator(), [Hooked(prepare=late.gate.set), late], timeout=timeout)
-    assert late.told == ["prepare", "abort", "prepare", "abort", "prepare", "commit"]
+    assert not two_phase_commit(Coordinator(), [late], timeout=SHORT)
+    threading.Timer(0.1, late.gate.set).start()
+    assert two_phase_commit(Coordinator(), [late], timeout=TIMEOUT)
+    assert late.told == ["prepare", "abort", "prepare", "commit"]
     assert late.threads[::2] == late.threads[1::2]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("timeout", [SHORT, None])
+def test_a_lost_prepare_is_aborted_and_blocks_no_later_commit(timeout):
+    lost = Held()
+    assert not two_phase_commit(Coordinator(), [lost], timeout=SHORT)
+    lost.hooks.clear()
+    for _ in range(2):
+        assert two_phase_commit(Coordinator(), [Participant(), lost], timeout=timeout)
+    assert lost.told == ["abort", "prepare", "commit", "prepare", "commit"]
+    lost.release()
 
 
 @pytest.mark.slow
@@ -86,7 +173,7 @@ def test_late_messages_leave_the_answers_of_another_commit_alone(caplog):
     late.agrees = False
     assert not two_phase_commit(coordinator, [late], timeout=SHORT)
     assert two_phase_commit(coordinator, [Participant(), Hooked(prepare=late.release), Participant()])
-    assert "has not received 'abort': ZeroDivisionError" in caplog.text
+    assert "failed: ZeroDivisionError" in caplog.text
 
 
 @pytest.mark.slow
@@ -96,16 +183,16 @@ def test_a_late_name_delays_only_its_own_coordinator():
 
     late = Held()
     coordinator = coordinator_of(late)
-    for _ in range(2):
-        assert not two_phase_commit(coordinator, ["a"], timeout=SHORT)
-    assert two_phase_commit(coordinator_of(Participant()), ["a"], timeout=SHORT)
-    assert len(late.threads) == 1
+    assert not two_phase_commit(coordinator, ["a"], timeout=SHORT)
+    other = Participant()
+    assert two_phase_commit(coordinator_of(other), ["a"], timeout=SHORT)
+    assert other.told == ["prepare", "commit"]
     late.release()
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("seconds", "ending"), [(1, "prepare\nabort\n"), (1000, "may never get its 'abort'\n")]
+    ("seconds", "ending"), [(1, "prepare\nabort\n"), (1000, "may never get the decision\n")]
 )
 def test_an_exiting_program_waits_briefly_for_a_late_participant(seconds, ending):
     program = f"""

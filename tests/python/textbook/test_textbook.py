@@ -554,10 +554,11 @@ class Refusing(textbook.Participant):
         return "no"
 
 
-@pytest.mark.parametrize("commit", [coterie.two_phase_commit, coterie.three_phase_commit])
-def test_a_participant_warns_of_a_method_that_no_message_reaches(commit) -> None:
-    with pytest.warns(RuntimeWarning, match=r"Refusing.prepare is not called.*override receive"):
-        commit(textbook.Coordinator(), [Refusing()], timeout=None)
+def test_a_participant_with_a_method_that_no_message_reaches_is_refused() -> None:
+    with pytest.raises(
+        coterie.ConfigError, match=r"Refusing.prepare would never be called.*override receive"
+    ):
+        Refusing()
 
 
 @pytest.mark.filterwarnings("error")
@@ -574,14 +575,14 @@ def test_a_participant_may_call_such_a_method_from_its_own_receive() -> None:
 
 def test_an_exception_that_aborts_a_transaction_is_in_the_log(caplog: pytest.LogCaptureFixture) -> None:
     assert not coterie.two_phase_commit(textbook.Coordinator(), ["no participant"])
-    assert "'no participant' has not received 'prepare': AttributeError" in caplog.text
+    assert "to 'no participant' raised, which counts as a refusal: AttributeError" in caplog.text
     with pytest.raises(coterie.ConfigError, match="timeout is -1"):
         coterie.two_phase_commit(textbook.Coordinator(), [textbook.Participant()], timeout=-1)
 
 
 def test_a_participant_that_misses_the_commit_is_named() -> None:
     coordinator = Scripted("ready", unreachable="a", at="commit")
-    with pytest.raises(UnavailableError, match=r"committed.*'a'") as caught:
+    with pytest.raises(coterie.UndeliveredDecisionError, match=r"committed.*'a'") as caught:
         coterie.two_phase_commit(coordinator, ["a", "b"])
     assert isinstance(caught.value.__cause__, ConnectionError)
     assert coordinator.sent[-1] == ("b", "commit")

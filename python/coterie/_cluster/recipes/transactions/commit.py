@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+import weakref
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from coterie._base.message_thread import MessageThread, late_threads
+from coterie._base.message_thread import MessageThread, wait_for_late_threads
 from coterie._coterie import TextbookCommit
-from coterie.exceptions import ConfigError, UnavailableError
+from coterie.exceptions import ConfigError, UndeliveredDecisionError
 
 # The answers that count as agreement.
 AGREED = frozenset({"ready", "yes"})
@@ -19,7 +20,7 @@ _log = logging.getLogger("coterie.commit")
 
 
 def two_phase_commit(
-    coordinator: Any, participants: Iterable[object], *, timeout: float | None = 30.0
+    coordinator: Any, participants: Iterable[object], *, timeout: float | None = None
 ) -> bool:
     """Run a two-phase commit: either all participants commit, or all abort.
 
@@ -36,11 +37,10 @@ def two_phase_commit(
         answers than participants, all of them must agree.
     participants : iterable
         Objects of any type.
-    timeout : float or None, default 30
-        Seconds that each ``send()`` and ``receive_all()`` may take before the transaction is aborted. Each
-        participant gets its messages in order, in a thread of its own. With None they run in the caller's
-        thread, for as long as they take. A plain `sqlite3` connection needs that, as does work that the
-        caller has begun on a connection of its own thread, such as Django's.
+    timeout : float, optional
+        Seconds that each ``send()`` and ``receive_all()`` may take. Each participant then gets its messages in a
+        thread of its own, which cannot use the caller's `sqlite3` or thread-local connections. By default
+        they run in the caller's thread, for as long as they take.
 
     Returns
     -------
@@ -49,17 +49,18 @@ def two_phase_commit(
 
     Raises
     ------
-    UnavailableError
-        The transaction is committed, but a participant could not be informed. It has promised to commit, so
-        it must still be informed. All other participants were informed.
+    UndeliveredDecisionError
+        Sending the decision to a participant failed; all others have it. Call the error's ``resend()``. A
+        failed "abort" is only logged if that participant had already refused or failed.
 
     Notes
     -----
-    If a method raises an exception, that counts as a refusal, and the exception is logged as a warning.
+    An exception before the decision counts as a refusal, and is logged as a warning.
 
-    A participant that is late gets "abort" after it has answered, which may be after this function has returned.
-    Its messages of later commits wait for that, and so does the program's exit, for up to five seconds. A
-    name stands for the same participant only with the same coordinator.
+    A participant that is late gets "abort" after it has answered. The program's exit waits up to five seconds for
+    that. The participant's next commit waits for one more `timeout`, then sends "abort" itself and goes on.
+    Messages name no transaction, so one that arrives even later can disturb another commit. A name stands for
+    the same participant only with the same coordinator.
 
     The decision is kept only in memory. If this process dies before it has informed all participants, those
     that are prepared stay blocked.
@@ -80,12 +81,13 @@ def two_phase_commit(
 
 
 def three_phase_commit(
-    coordinator: Any, participants: Iterable[object], *, timeout: float | None = 30.0
+    coordinator: Any, participants: Iterable[object], *, timeout: float | None = None
 ) -> bool:
     """Run a three-phase commit: :func:`two_phase_commit` plus a phase that announces that all are ready.
 
     The coordinator sends "prepare", which participants answer with "ready"; then "query", which they answer
-    with "yes"; then "commit". A refusal or a missing answer aborts the transaction.
+    with "yes"; then "commit". A refusal or a missing answer aborts the transaction. Participants never decide
+    without their coordinator, as they do in the full protocol.
 
     Parameters
     ----------
@@ -93,7 +95,7 @@ def three_phase_commit(
         See :func:`two_phase_commit`.
     participants : iterable
         Objects of any type.
-    timeout : float or None, default 30
+    timeout : float, optional
         Seconds that each ``send()`` and ``receive_all()`` may take.
 
     Returns
@@ -103,8 +105,8 @@ def three_phase_commit(
 
     Raises
     ------
-    UnavailableError
-        The transaction is committed, but a participant could not be informed.
+    UndeliveredDecisionError
+        Sending the decision to a participant failed.
 
     Examples
     --------
@@ -127,35 +129,20 @@ def _decide(
         raise ConfigError(f"timeout is {timeout!r}; it must be a positive number of seconds, or None")
     if not participants:
         return True
-    # A `textbook.Coordinator` has one list of answers, so it serves one transaction at a time.
-    takes_turns = hasattr(type(coordinator), "_transaction_turn")
-    with (
-        coordinator._transaction_turn() if takes_turns else contextlib.nullcontext(),  # noqa: SLF001 - it is for this function
-        contextlib.closing(_Messenger(coordinator, participants, timeout)) as messenger,
-    ):
-        return _run(messenger, participants, three_phases=three_phases)
-
-
-def _run(messenger: _Messenger, participants: Sequence[object], *, three_phases: bool) -> bool:
-    core = TextbookCommit(len(participants), three_phases)
-    messages = core.begin()
-    while core.outcome() is None:
-        unreachable = messenger.send(messages)
-        answers = [] if unreachable else messenger.answers()
-        # All answers are read first, because a refusal may come after the last answer that is needed.
-        if len(answers) < len(participants) or not all(map(_agrees, answers)):
-            messages = core.abort()
-            continue
-        for position in range(len(participants)):
-            messages = core.agree(position)
-    uninformed = messenger.send(messages)
-    committed = core.outcome() is True
-    # A lost abort message is only logged. The result is still correct, because no participant has committed.
-    if committed and uninformed:
-        names = ", ".join(repr(participants[position]) for position in uninformed)
-        raise UnavailableError(
-            f"the transaction is committed, but these participants could not be informed: {names}"
-        ) from uninformed[min(uninformed)]
+    messenger = _Messenger(coordinator, participants, timeout)
+    with messenger.turn():
+        messenger.finish_earlier_commits()
+        core = TextbookCommit(len(participants), three_phases)
+        messages = core.begin()
+        refused: set[int] = set()
+        while (committed := core.outcome()) is None:
+            refused = messenger.ask(messages)
+            if refused:
+                messages = core.abort()
+                continue
+            for position in range(len(participants)):
+                messages = core.agree(position)
+        messenger.announce(messages, committed, refused)
     return committed
 
 
@@ -167,32 +154,97 @@ class _Messenger:
         self._participants = participants
         self._timeout = timeout
         self._threads: dict[Hashable, MessageThread] = {}
-        self._called: set[Hashable] = set()
+        self._undelivered: dict[int, Exception] = {}
+        self._delivered: set[int] = set()
 
-    def send(self, messages: list[tuple[int, str]]) -> dict[int, Exception]:
-        """Send all messages, even after errors. Return the exceptions, keyed by participant index."""
+    @contextlib.contextmanager
+    def turn(self) -> Iterator[None]:
+        """Use the coordinator, and then end the threads that are no longer needed."""
+        # A `textbook.Coordinator` has one list of answers, so it serves one transaction at a time.
+        take_turn = getattr(type(self._coordinator), "_transaction_turn", contextlib.nullcontext)
+        with take_turn(self._coordinator):
+            try:
+                yield
+            finally:
+                # A decision is resent in the thread of "prepare", which may own the participant's connection.
+                needed = set(map(self._receiver, self._undelivered))
+                for receiver, thread in list(self._threads.items()):
+                    if receiver in needed and not thread.is_late:
+                        weakref.finalize(self, thread.close)
+                    else:
+                        self._threads.pop(receiver).close()
+
+    def finish_earlier_commits(self) -> None:
+        """Keep this commit from including the work of an aborted one, whose "prepare" never returned."""
+        for position in range(len(self._participants)):
+            if wait_for_late_threads(self._receiver(position), self._timeout):
+                self._send([(position, "abort")])
+
+    def ask(self, messages: list[tuple[int, str]]) -> set[int]:
+        """Send a question, and return the positions that do not agree. -1 stands for answers that are missing."""
+        if failed := self._send(messages):
+            return set(failed)
+        answers = self._answers()
+        refused = {position for position, answer in enumerate(answers) if not _agrees(answer)}
+        for position in refused:
+            _log.info("answer %d to %r is a refusal: %r", position + 1, messages[0][1], answers[position])
+        return refused | {-1} if len(answers) < len(self._participants) else refused
+
+    def announce(self, messages: list[tuple[int, str]], committed: bool, refused: Iterable[int] = ()) -> None:
+        """Send the decision, and raise if a participant may still be waiting for it."""
+        self._undelivered = self._send(messages)
+        for position in refused:
+            self._undelivered.pop(position, None)
+        if self._undelivered:
+            uninformed = [self._participants[position] for position in self._undelivered]
+            raise UndeliveredDecisionError(
+                f"the transaction is {'committed' if committed else 'aborted'}, but sending that decision to "
+                f"{', '.join(map(repr, uninformed))} failed; call resend() on this error to finish it",
+                committed=committed,
+                participants=uninformed,
+                resend=partial(self._resend, committed),
+            ) from next(iter(self._undelivered.values()))
+
+    def _resend(self, committed: bool) -> None:
+        with self.turn():
+            # A decision that was only slow must not arrive twice.
+            for position in self._undelivered:
+                wait_for_late_threads(self._receiver(position), self._timeout)
+            word = "commit" if committed else "abort"
+            self.announce([(p, word) for p in self._undelivered if p not in self._delivered], committed)
+
+    def _receiver(self, position: int) -> Hashable:
+        participant = self._participants[position]
+        return (id(self._coordinator), participant) if isinstance(participant, str | int) else id(participant)
+
+    def _send(self, messages: list[tuple[int, str]]) -> dict[int, Exception]:
+        """Send all messages, even after errors. Return the exceptions, keyed by position."""
         failed: dict[int, Exception] = {}
-        for position, message in messages:
-            participant = self._participants[position]
-            is_name = isinstance(participant, str | int)
-            receiver = (id(self._coordinator), participant) if is_name else id(participant)
+        for position, word in messages:
+            receiver = self._receiver(position)
             thread = self._threads.get(receiver)
-            if message == "abort" and thread and thread.is_busy:
-                thread.submit(partial(self._abort_late, participant))
+            if word == "abort" and thread and thread.is_busy:
+                thread.owes_abort = True
+                thread.submit(partial(self._abort_late, position))
                 continue
             try:
-                self._call(receiver, partial(self._coordinator.send, participant, message))
-            except Exception as error:  # noqa: BLE001 - after any error, the message may be lost
-                self._warn(f"{participant!r} has not received {message!r}", error)
+                self._call(receiver, partial(self._deliver, position, word))
+            except Exception as error:  # noqa: BLE001 - the others must still get the message
+                self._warn(position, word, error)
                 failed[position] = error
         return failed
 
-    def answers(self) -> list[object]:
+    def _deliver(self, position: int, word: str) -> None:
+        self._delivered.discard(position)
+        self._coordinator.send(self._participants[position], word)
+        self._delivered.add(position)
+
+    def _answers(self) -> list[object]:
         """Return all answers, also surplus ones. A missing answer is None, or makes the list too short."""
         try:
             answers = _listed(self._call(self, self._coordinator.receive_all), self._participants)
         except Exception as error:  # noqa: BLE001 - any error counts as a missing answer
-            self._warn("the coordinator has not received all answers", error)
+            _log.warning("receive_all failed, which counts as a refusal: %r", error, exc_info=error)
             return []
         if len(answers) > len(self._participants):
             _log.warning(
@@ -203,35 +255,24 @@ class _Messenger:
             )
         return answers
 
-    def close(self) -> None:
-        for thread in self._threads.values():
-            thread.close()
-
     def _call(self, receiver: Hashable, call: Callable[[], Any]) -> Any:
         if self._timeout is None:
-            # A thread that has become late since the first call may be waiting for this commit.
-            if receiver not in self._called:
-                self._called.add(receiver)
-                for thread in late_threads(receiver):
-                    thread.join()
             return call()
         if receiver not in self._threads:
-            self._threads[receiver] = MessageThread(receiver)
-        return self._threads[receiver].call(call, self._timeout)
+            self._threads[receiver] = MessageThread(receiver, self._timeout)
+        return self._threads[receiver].call(call)
 
-    def _abort_late(self, participant: object) -> None:
+    def _abort_late(self, position: int) -> None:
         try:
-            self._coordinator.send(participant, "abort")
+            self._deliver(position, "abort")
         except Exception as error:  # noqa: BLE001 - no caller waits for it
-            self._warn(f"{participant!r} has not received 'abort'", error)
+            self._warn(position, "abort", error)
 
-    def _warn(self, message: str, error: Exception) -> None:
-        """Log an exception that counts as a refusal, because it may be a bug in the caller's classes."""
-        if isinstance(error, TimeoutError):
-            _log.warning("%s: %r", message, error)
-            return
-        remedy = "; if it needs the caller's thread, as a sqlite3 connection does, pass timeout=None"
-        _log.warning("%s: %r%s", message, error, "" if self._timeout is None else remedy, exc_info=error)
+    def _warn(self, position: int, word: str, error: Exception) -> None:
+        """Log an exception with its traceback, because it may be a bug in the caller's classes."""
+        effect = "failed" if word in {"commit", "abort"} else "raised, which counts as a refusal"
+        traceback = None if isinstance(error, TimeoutError) else error
+        _log.warning("%r to %r %s: %r", word, self._participants[position], effect, error, exc_info=traceback)
 
 
 def _listed(received: Any, participants: Sequence[object]) -> list[object]:
