@@ -8,8 +8,6 @@ from collections.abc import Callable, Iterable
 from numbers import Real
 from typing import Any, Self
 
-from coterie._base.warning import warn_caller
-
 
 class _List(list[Any]):
     __slots__ = ()
@@ -55,9 +53,20 @@ class WatchedList(_List):
     __setitem__ = _reporting(list.__setitem__)
 
 
-def warning_list(items: Iterable[Any], message: str) -> list[Any]:
-    """Return a list that warns when it is changed."""
-    return WatchedList(items, lambda *_: warn_caller(message))
+class ReadOnlyList(_List):
+    """A list that refuses each change with a message."""
+
+    __slots__ = ("_message",)
+
+    def __init__(self, items: Iterable[Any], message: str) -> None:
+        super().__init__(items)
+        self._message = message
+
+    def _refuse(self, *_: object, **__: object) -> Any:
+        raise TypeError(self._message)
+
+    append = clear = extend = insert = pop = remove = reverse = sort = _refuse
+    __delitem__ = __iadd__ = __imul__ = __setitem__ = _refuse
 
 
 def is_same_list(one: list[Any], other: list[Any]) -> bool:

@@ -11,7 +11,7 @@ import weakref
 from enum import Enum
 from typing import Any, Literal
 
-_Subject = Literal["paxos", "raft", "log", "response"]
+_Subject = Literal["paxos", "raft", "log", "held", "node"]
 
 # The methods and attributes by which an object takes part in a protocol.
 _HOOKS = ("process", "receive_decision", "receive_log", "receive_vote", "role")

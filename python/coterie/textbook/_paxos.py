@@ -5,21 +5,20 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from coterie._base.warning import warn_caller
 from coterie._coterie import TextbookPaxos
-from coterie.exceptions import UnavailableError, UnknownNodeError
+from coterie.exceptions import ConfigError, UnavailableError, UnknownNodeError
 from coterie.sim import Player
 from coterie.sim._player.attributes import shown
 from coterie.textbook._group import Group, call_if_defined, index_of, is_stopped, listed
-from coterie.textbook._lists import warning_list
+from coterie.textbook._lists import ReadOnlyList
 from coterie.textbook._narrators import PaxosNarrator
 from coterie.textbook._paxos_roles import Acceptor, PaxosAcceptor, PaxosProposer, Proposer  # noqa: F401 - pickles of 0.3.0 name them here
 from coterie.textbook._playing import Playable, by_number, names_of, replay, replayable
-from coterie.textbook._values import same, snapshot
+from coterie.textbook._values import keep_identity, same, snapshot
 
 __all__ = ["Paxos", "paxos"]
 
-_FINAL = "has no effect, because a chosen value is final: create another Paxos for another decision"
+_FINAL = "a chosen value is final: create another Paxos for another decision"
 
 
 class Paxos(Group, Playable):
@@ -63,6 +62,7 @@ class Paxos(Group, Playable):
 
     def __init__(self, nodes: Iterable[object], *, seed: int = 0) -> None:
         super().__init__(nodes)
+        keep_identity(self._lineup)
         self._seed = seed
         # The number of the chosen value.
         self._chosen: int | None = None
@@ -72,10 +72,9 @@ class Paxos(Group, Playable):
         self._values: list[object] = []
         # The lists are filled through private names, because a subclass may use the public ones for its own data.
         self._proposals: list[tuple[int, Any]] = []
-        self._decided = _accepted_values([])
+        self._decided = ReadOnlyList([], _FINAL)
         self.proposals = self._proposals
         self.accepted_values = self._decided
-        self._shows_decision = False
         # The indexes of the nodes that have received the chosen value.
         self._informed: set[int] = set()
 
@@ -87,14 +86,21 @@ class Paxos(Group, Playable):
 
     @property
     def value(self) -> Any:
-        """The chosen value; None until a value is chosen. A list, a dict or a set is a copy."""
+        """The chosen value; None until a value is chosen. One that compares by content is a copy."""
         return self._assigned[0] if self._assigned else self._chosen_value()
 
     @value.setter
     def value(self, value: object) -> None:
         if getattr(self, "_chosen", None) is not None and not same(value, self._chosen_value()):
-            warn_caller(f"assigning `value` {_FINAL}")
+            raise ConfigError(_FINAL)
         self._assigned = (value,)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        # A subclass may have put its own data under this name.
+        current = vars(self).get(name) if name == "accepted_values" else None
+        if isinstance(current, ReadOnlyList) and current and current != value:
+            raise ConfigError(_FINAL)
+        super().__setattr__(name, value)
 
     def _chosen_value(self) -> Any:
         return None if self._chosen is None else snapshot(self._values[self._chosen - 1])
@@ -105,7 +111,7 @@ class Paxos(Group, Playable):
         Parameters
         ----------
         value : object
-            Any object. A list, a dict or a set is copied, so a later change does not reach the group.
+            Any object. One that compares by content is copied, so a later change does not reach the group.
         node : object, optional
             The node that proposes the value; by default the first running node.
 
@@ -160,8 +166,6 @@ class Paxos(Group, Playable):
         True
         """
         running = self._running()
-        if self._shows_decision and self.accepted_values is not self._decided:
-            warn_caller(f"assigning `accepted_values` {_FINAL}")
         numbered = []
         for index, value in self._possible(list(proposals), running):
             # Propose each value's sequence number instead of the value itself, so that a value can be any object.
@@ -179,8 +183,9 @@ class Paxos(Group, Playable):
             )
         self._chosen = chosen
         self._assigned = ()
-        list.__setitem__(self._decided, slice(None), [self._chosen_value()])  # without the list's warning
-        self._shows_decision = self.accepted_values is self._decided
+        list.__setitem__(
+            self._decided, slice(None), [self._chosen_value()]
+        )  # the list is read-only for others
         self._inform(running)
         return self._chosen_value()
 
@@ -225,7 +230,8 @@ class Paxos(Group, Playable):
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
         self._members = self._new_members()
-        self._decided = _accepted_values(self._decided)
+        self._decided = ReadOnlyList(self._decided, _FINAL)
+        keep_identity(self._lineup)
         if state["accepted_values"] is state["_decided"]:
             self.accepted_values = self._decided
 
@@ -233,15 +239,11 @@ class Paxos(Group, Playable):
         return f"Paxos(nodes={len(self._lineup)}, value={self.value!r})"
 
 
-def _accepted_values(values: list[Any]) -> list[Any]:
-    return warning_list(values, f"changing `accepted_values` {_FINAL}")
-
-
 def paxos(proposers: Sequence[object], acceptors: Sequence[object], *, seed: int = 0) -> Any:
     """Run one round of Paxos: all proposers propose at the same time, and one value is chosen.
 
     The acceptors keep what they have accepted, so a second round with the same objects returns the same value.
-    That round warns if the ``response()`` of an acceptor no longer returns the value.
+    An acceptor forgets the value when you clear the attributes in which it has stored it.
 
     Parameters
     ----------
@@ -263,7 +265,7 @@ def paxos(proposers: Sequence[object], acceptors: Sequence[object], *, seed: int
     Raises
     ------
     ConfigError
-        There is no proposer, or no acceptor.
+        There is no proposer or no acceptor, or an unknown response has prevented a majority.
     UnavailableError
         Fewer than a majority of the acceptors accepted the value.
 

@@ -7,7 +7,6 @@ import secrets
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from coterie._base.warning import warn_caller
 from coterie._coterie import TextbookPaxos, textbook_conclude
 from coterie.exceptions import ConfigError, UnavailableError, UnknownNodeError
 from coterie.textbook._group import FixedNodes, call_if_defined, is_stopped, listed
@@ -22,7 +21,7 @@ from coterie.textbook._paxos_steps import (
     is_message,
     proposer_step,
 )
-from coterie.textbook._values import is_alike, same, snapshot
+from coterie.textbook._values import attributes_of, is_alike, keep_identity, same, snapshot
 
 __all__ = ["Acceptor", "PaxosAcceptor", "PaxosProposer", "Proposer"]
 
@@ -141,6 +140,10 @@ class PaxosProposer:
 
     def __init__(self, nodes: Iterable[Any]) -> None:
         self.nodes = listed(nodes, "proposer")
+        # Any other proposer is itself the value.
+        keep_identity(
+            node for node in self.nodes if hasattr(node, "request") or hasattr(node, "receive_decision")
+        )
 
     def request(self) -> list[Any]:
         """Return the values that the running nodes propose."""
@@ -236,9 +239,9 @@ class PaxosAcceptor(FixedNodes):
     ----------
     nodes : iterable
         The acceptors. A node with the method ``process(value)`` is asked to accept a value. It refuses by raising an
-        exception, or if its ``response()`` returns False. Other nodes get the chosen value in
-        ``receive_decision(value)``, if they have that method. Each object keeps what it has promised and accepted, also
-        for later rounds. For names, this group keeps it.
+        exception, or if its ``response()`` returns anything but the value, True or None. Other nodes get the chosen
+        value once in ``receive_decision(value)``, if they have that method. Each object keeps what it has promised and
+        accepted, until you clear the attributes in which it has stored the value. For names, this group keeps it.
     seed : int, default 0
         The seed of the random pauses.
 
@@ -261,6 +264,7 @@ class PaxosAcceptor(FixedNodes):
 
     def __init__(self, nodes: Iterable[Any], *, seed: int = 0) -> None:
         super().__init__(nodes, "acceptor")
+        keep_identity(self._lineup)
         self._seed = seed
         # The states of names, by position. Other nodes keep their own.
         self._states: dict[int, dict[str, Any]] = {}
@@ -305,11 +309,7 @@ class PaxosAcceptor(FixedNodes):
         number = members.propose(informed or proposals)
         if number is None:
             raise UnavailableError(_NO_MAJORITY)
-        value = values[number]
-        if number < proposals[0][1]:  # it comes from an earlier round
-            for position in running:
-                _check_report(self._lineup[position], states[position], value, self._waiting)
-        return value
+        return values[number]
 
     def _deliver(self, value: object, states: list[AcceptorState], running: list[int]) -> None:
         """Let the nodes promise and accept the winning value. The core makes the ballot and counts the answers."""
@@ -317,7 +317,8 @@ class PaxosAcceptor(FixedNodes):
 
         def accepts(position: int) -> bool:
             self._waiting = []
-            refusals[position] = _offer(self._lineup[position], value)
+            node = self._lineup[position]
+            refusals[position] = None if _has_learned(node, value) else _offer(node, value)
             return refusals[position] is None
 
         ballot, is_chosen = textbook_conclude([state.promised for state in states], running, accepts)
@@ -332,6 +333,9 @@ class PaxosAcceptor(FixedNodes):
                 chosen = (value,) if is_chosen else chosen
             self._store(position, AcceptorState(ballot, accepted, chosen, proposers))
         if not is_chosen:
+            for refusal in refusals.values():
+                if isinstance(refusal, ConfigError):
+                    raise refusal
             raise UnavailableError(
                 f"only {len(self._accepted)} of {len(states)} acceptors accepted {value!r}; a majority must"
             ) from next(filter(None, refusals.values()))
@@ -372,11 +376,16 @@ class PaxosAcceptor(FixedNodes):
         return 1 + proposers.index(token)
 
     def _load(self) -> list[AcceptorState]:
-        """Return each node's state, which follows the `value` of an `Acceptor`."""
+        """Return each node's state, which follows the attributes that hold its value."""
         states = []
         for position, node in enumerate(self._lineup):
             stored = recall(node, "paxos") or self._states.get(position)
-            states.append(AcceptorState(**stored) if stored else _BLANK)
+            state = AcceptorState(**stored) if stored else _BLANK
+            if _is_cleared(node):
+                state = AcceptorState(proposers=state.proposers)
+                remember(node, "held", {})
+                remember(node, "paxos", state._asdict())
+            states.append(state)
         values = list(map(_value_of, self._lineup))
         for position, value in enumerate(values):
             if not same(value, states[position].seen_value):
@@ -409,7 +418,16 @@ def _proposal_of(node: Any) -> Any:
 
 
 def _tell_proposer(node: object, chosen: object) -> None:
-    call_if_defined(node, "respond" if hasattr(node, "respond") else "receive_decision", snapshot(chosen))
+    if hasattr(node, "respond"):
+        call_if_defined(node, "respond", snapshot(chosen))
+    elif not _has_learned(node, chosen):
+        call_if_defined(node, "receive_decision", snapshot(chosen))
+
+
+def _has_learned(node: object, value: object) -> bool:
+    """Return whether a node has got a value in ``receive_decision`` already, as an acceptor."""
+    chosen = (recall(node, "paxos") or {}).get("chosen")
+    return chosen is not None and not hasattr(node, "process") and is_alike(chosen[0], value)
 
 
 def _value_of(node: object) -> object:
@@ -435,64 +453,57 @@ def _takes_step(node: object, before: AcceptorState, after: AcceptorState) -> bo
         before.accepted is None or before.accepted[0] != after.accepted[0]
     )
     if after.accepted is not None and is_new and hasattr(node, "process"):
-        return _offer(node, after.accepted[1]) is None
+        refusal = _offer(node, after.accepted[1])
+        if isinstance(refusal, ConfigError):
+            raise refusal
+        return refusal is None
     return True
 
 
-def _check_report(
-    node: Any, state: AcceptorState, value: object, proposals: list[tuple[int, object]]
-) -> None:
-    """Warn if a value that nobody proposes wins, although a node that has accepted it no longer responds with it."""
-    report = recall(node, "response") or {}
-    if not (report.get("is_value") and state.accepted and is_alike(state.accepted[1], value)):
-        return
-    if any(is_alike(proposal, value) for _, proposal in proposals):
-        return
-    # Ask only a node that has changed, because a `response` that hands out each reply once may block.
-    if hasattr(node, "__dict__") and report.get("outline") == _outline(node):
-        return
-    try:
-        response = node.response()
-    except Exception:  # noqa: BLE001 - a node that fails says nothing about its value
-        return
-    if response is not False and not is_alike(response, value):
-        warn_caller(
-            f"an acceptor still counts as having accepted {value!r}, although its response is now {response!r}: "
-            "use new acceptors for another decision, or a textbook.Acceptor, which forgets when its `value` is None"
+def _holders(node: object, value: object) -> set[str]:
+    """Return the names of a node's attributes that are a value, or have it in their lists, tuples and dicts."""
+
+    def holds(item: object, depth: int) -> bool:
+        parts = (
+            item.values() if isinstance(item, dict) else item if isinstance(item, list | tuple | set) else ()
         )
+        return same(item, value) or (depth > 0 and any(holds(part, depth - 1) for part in parts))
+
+    # Two levels reach a list of (ballot, value) pairs.
+    return {name for name, item in attributes_of(node).items() if holds(item, 2)}
 
 
-def _outline(node: object) -> list[object]:
-    """Return a value that changes when one of a node's attributes is replaced or cleared."""
-    outline: list[object] = []
-    for value in getattr(node, "__dict__", {}).values():
-        outline.append(id(value))
-        if isinstance(value, dict):
-            outline.append([*map(id, value.values())])
-        elif isinstance(value, list | set):
-            outline.append(len(value))
-    return outline
+def _is_cleared(node: object) -> bool:
+    """Return whether the attributes in which a node has stored its value have lost it."""
+    held = recall(node, "held")
+    if not held or not held["names"] or held["names"] & _holders(node, held["value"]):
+        return False
+    # A node that only learns may go on to other data, such as its next proposal.
+    return hasattr(node, "process") or all(getattr(node, name, None) is None for name in held["names"])
 
 
 def _offer(node: Any, value: object) -> Exception | None:
     """Ask a node to accept a value. Return None if it does, or else why not."""
+    given = snapshot(value)
+    # An attribute that equals the value by chance, such as an id, does not count as storing it.
+    unrelated = _holders(node, value) - (recall(node, "held") or {}).get("names", set())
+    response = None
     try:
-        if not hasattr(node, "process"):
-            call_if_defined(node, "receive_decision", snapshot(value))
-            return None
-        node.process(snapshot(value))
-        response = node.response() if hasattr(node, "response") else None
+        if hasattr(node, "process"):
+            node.process(given)
+            response = node.response() if hasattr(node, "response") else None
+        else:
+            call_if_defined(node, "receive_decision", given)
     except Exception as error:  # noqa: BLE001 - after any exception, this acceptor has not accepted the value
         return error
-    is_reported = response is value or is_alike(response, value)
-    if type(node) is not Acceptor and hasattr(node, "response") and (is_reported or response is not False):
-        remember(node, "response", {"is_value": is_reported, "outline": _outline(node)})
-    if is_reported or response is True or (response is None and not isinstance(node, Acceptor)):
+    is_silent = response is None and not isinstance(node, Acceptor)
+    if is_silent or response is True or response is given or is_alike(response, value):
+        holders = _holders(node, given)
+        remember(node, "held", {"names": holders - unrelated or holders, "value": given})
         return None
     if response is False:
         return UnavailableError(f"the response of {node!r} is False")
-    warn_caller(
-        f"an acceptor counts as having accepted {value!r}, although its response is {response!r}: "
+    return ConfigError(
+        f"{node!r} has not accepted {value!r}, because its response is {response!r}: "
         "return the value or True to accept it, and return False or raise an exception to refuse it"
     )
-    return None

@@ -15,17 +15,17 @@ from coterie.sim._player.attributes import shown
 from coterie.sim._world import player_of
 from coterie.textbook import _raft_disks
 from coterie.textbook._group import Group, Uncopyable, call_if_defined, index_of, listed, refuse_count
-from coterie.textbook._lists import warning_list
+from coterie.textbook._lists import ReadOnlyList
 from coterie.textbook._playing import Playable, names_of
 from coterie.textbook._raft_disks import TIMEOUT
 from coterie.textbook._raft_nodes import Follower, Leader, Observer, is_observer, unknown_role, voters_among  # noqa: F401 - pickles of 0.3.0 name them here
-from coterie.textbook._values import snapshot
+from coterie.textbook._values import keep_identity, snapshot
 
 __all__ = ["Raft", "raft"]
 
 # How long a finished call waits for the other running members, in simulated seconds. They may be cut off.
 CATCH_UP = 1.0
-_SNAPSHOT = "this list is a snapshot of the log, so changing it replicates nothing: call Raft.append(value)"
+_SNAPSHOT = "the log is read-only: call Raft.append(value) to replicate a value, or change a copy, list(log)"
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
 
@@ -92,6 +92,7 @@ class Raft(Group, Uncopyable, Playable):
 
     def __init__(self, nodes: Iterable[object], *, seed: int = 0) -> None:
         super().__init__(nodes)
+        keep_identity(self._lineup)
         voters = [position + 1 for position in _checked_voters(self._lineup)]
         observers = [id for id in range(1, len(self._lineup) + 1) if id not in voters]
         self._voters = voters
@@ -145,13 +146,13 @@ class Raft(Group, Uncopyable, Playable):
     def log(self) -> list[Any]:
         """The committed values: a majority has written them, so every later leader has them.
 
-        The list is a snapshot, which warns when it is changed. Use :meth:`append`.
+        The list is a read-only snapshot. Use :meth:`append`.
         """
         # Look at all running members, because a new leader may not know the latest commit index yet.
         newest = max(self._statuses(), key=lambda status: status.commit, default=None)
         if newest is not None:
             self._committed |= self._committed_at(newest)
-        return warning_list(
+        return ReadOnlyList(
             snapshot([self._committed[index] for index in sorted(self._committed)]), _SNAPSHOT
         )
 
@@ -178,8 +179,8 @@ class Raft(Group, Uncopyable, Playable):
         id = self._id(node)
         self._follow_nodes()
         if self._world.nodes[id] is None:
-            return warning_list(snapshot(self._logs_at_crash.get(id, [])), _SNAPSHOT)
-        return warning_list(snapshot(list(self._values_at(id).values())), _SNAPSHOT)
+            return ReadOnlyList(snapshot(self._logs_at_crash.get(id, [])), _SNAPSHOT)
+        return ReadOnlyList(snapshot(list(self._values_at(id).values())), _SNAPSHOT)
 
     def _follow_nodes(self) -> None:
         super()._follow_nodes()
@@ -282,7 +283,7 @@ class Raft(Group, Uncopyable, Playable):
         Parameters
         ----------
         value : object
-            Any object. A list, a dict or a set is copied, so a later change does not reach the log.
+            Any object. One that compares by content is copied, so a later change does not reach the log.
 
         Raises
         ------

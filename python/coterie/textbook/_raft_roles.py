@@ -10,7 +10,7 @@ from coterie._base.warning import warn_caller
 from coterie.exceptions import ConfigError
 from coterie.raft import requests
 from coterie.textbook._group import FixedNodes, Uncopyable, call_if_defined, is_stopped
-from coterie.textbook._lists import warning_list
+from coterie.textbook._lists import ReadOnlyList
 from coterie.textbook._raft_machines import Machines, Sent, encode
 from coterie.textbook._raft_nodes import unknown_role, voters_among
 
@@ -110,10 +110,8 @@ class RaftLeader(_Role):
     def log(self) -> list[Any]:
         """A snapshot of the committed values. Those of earlier rounds appear together with this round's value."""
         values = self._group.log_of(self._candidate)
-        message = (
-            "this list is a snapshot of the log, so changing it replicates nothing: create another RaftLeader"
-        )
-        return warning_list(values if len(values) >= self._awaited else [], message)
+        message = "the log is read-only: create another RaftLeader to replicate a value, or change a copy, list(log)"
+        return ReadOnlyList(values if len(values) >= self._awaited else [], message)
 
     def request(self) -> list[Sent]:
         """Return the next messages to the followers, each with the positions of its sender and receiver."""

@@ -126,7 +126,7 @@ def test_the_response_of_an_acceptor_counts():
         paxos(["tea"], [Acceptor(), Answering(), Answering()])
     assert "is False" in str(caught.value.__cause__)
     Answering.answer = "no"
-    with pytest.warns(RuntimeWarning, match="return False or raise"):
+    with pytest.raises(ConfigError, match="return False or raise"):
         paxos(["tea"], [Answering()])
 
 
@@ -142,29 +142,35 @@ class Notepad:
         return self.text
 
 
-def test_a_round_warns_if_an_acceptor_no_longer_reports_the_winning_value():
+def test_cleared_acceptors_forget_their_value():
     acceptors = [Notepad() for _ in range(3)]
-    assert paxos(["tea"], acceptors) == paxos(["coffee"], acceptors) == "tea"
+    for id, acceptor in enumerate(acceptors):
+        acceptor.id = id
+    assert paxos([1], acceptors) == 1
     acceptors[1].text = None
-    with pytest.warns(RuntimeWarning, match="having accepted 'tea', although its response is now None"):
-        assert paxos(["coffee"], acceptors) == "tea"
+    assert paxos([2], acceptors) == 1
+    for acceptor in acceptors:
+        acceptor.text = None
+    assert paxos([3], acceptors) == 3
 
 
-def test_an_unchanged_acceptor_is_asked_for_one_response_in_each_round():
+def test_an_acceptor_is_asked_for_one_response_in_each_round():
     replies = []
     acceptors = [
         SimpleNamespace(process=replies.append, response=lambda: replies.pop() if replies else "empty")
     ]
-    assert paxos(["tea"], acceptors) == paxos(["coffee"], acceptors) == "tea"
+    assert paxos(["tea"], acceptors) == "tea"
+    acceptors[0].round = 2
+    replies.append("untouched")
+    assert (paxos(["coffee"], acceptors), replies) == ("tea", ["untouched"])
 
 
-def test_a_round_warns_if_an_acceptor_was_cleared_in_place():
+def test_an_acceptor_that_was_cleared_in_place_forgets_its_value():
     acceptor = SimpleNamespace(values=[], response=lambda: next(iter(acceptor.values), None))
     acceptor.process = acceptor.values.append
     paxos(["tea"], [acceptor])
     acceptor.values.clear()
-    with pytest.warns(RuntimeWarning, match="having accepted 'tea'"):
-        paxos(["coffee"], [acceptor])
+    assert paxos(["coffee"], [acceptor]) == "coffee"
 
 
 @pytest.mark.parametrize("answer", [None, True])
@@ -242,12 +248,12 @@ def test_messages_for_the_wrong_method_name_the_right_one():
 
 
 @pytest.mark.parametrize("name", ["value", "accepted_values"])
-def test_resetting_a_paxos_warns(name):
+def test_resetting_a_paxos_raises(name):
     group = Paxos("abc")
     group.propose("tea")
-    with pytest.warns(RuntimeWarning, match="a chosen value is final"):
+    with pytest.raises(ConfigError, match="a chosen value is final"):
         setattr(group, name, [])
-        assert group.propose("coffee") == "tea"
+    assert group.propose("coffee") == "tea"
 
 
 def test_a_copy_of_a_paxos_keeps_its_choice_and_its_crashes():
