@@ -122,6 +122,7 @@ class Ketama(Ring[Node]):
 
     "ketama" and "pylibmc" place all points anew when the ring gets its first weight other than 1, or loses its last.
     Most keys then move. Unless `variant` is given, `add_node` refuses such a change, and `remove_node` warns.
+    A weight below a fortieth of the average gets no point, so it also requires `variant`.
 
     All variants except "pylibmc" hash by MD5. :doc:`/rings` lists the settings of libmemcached that match each variant.
 
@@ -152,6 +153,7 @@ class Ketama(Ring[Node]):
     ) -> None:
         if variant is None:
             self._construct_placement(nodes, weights, name, variant="ketama", _guards_layout=True)
+            _check_points(self._state()[2])
         else:
             variant = _choice("variant", variant, ("ketama", "ketama_weighted", "spy", "pylibmc"))
             self._construct_placement(nodes, weights, name, variant=variant)
@@ -165,6 +167,12 @@ class Ketama(Ring[Node]):
                 "layout while all weights are 1; build the ring with variant='ketama_weighted', which has one layout, "
                 "or with variant='ketama' to accept the move"
             )
+        # The constructor checks its nodes together, and a server of a service must always be able to join.
+        if "_guards_layout" in self._settings and not (hasattr(self, "_is_filling") or self._subscription):
+            weights = self._state()[2]
+            # A removal may have left a server without points, which must not prevent further changes.
+            if _all_get_points(weights):
+                _check_points([*weights, weight])
         super().add_node(node, weight)
 
     def remove_node(self, node: Node) -> None:
@@ -190,6 +198,19 @@ class Ketama(Ring[Node]):
         if hasattr(self, "_is_filling") or (self._subscription and node in self._subscription.weights):
             return True
         return self._settings.get("_last_weighted") == _name_of(node, self._name_function)
+
+
+def _all_get_points(weights: list[float]) -> bool:
+    # libmemcached gives a server of average weight 40 groups of points, and rounds down.
+    return 40 * len(weights) * min(weights, default=0) >= sum(weights)
+
+
+def _check_points(weights: list[float]) -> None:
+    if not _all_get_points(weights):
+        raise ConfigError(
+            f"the server of weight {min(weights):g} would get no keys, because libmemcached has no point for less than "
+            "a fortieth of the average weight; raise that weight, use Rendezvous, or pass variant='ketama' to accept it"
+        )
 
 
 class Jump(Ring[Node]):

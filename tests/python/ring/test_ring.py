@@ -134,6 +134,22 @@ def test_a_weight_too_small_for_a_point_is_refused_unless_it_was_stored(make: An
     assert restore(cls, nodes, names, [1e-6], *others).copy().get("key") == "a"
 
 
+def test_ketama_refuses_to_leave_a_server_without_keys_unless_a_variant_is_given() -> None:
+    with pytest.raises(ConfigError, match="weight 1 would get no keys"):
+        Ketama({"a:1": 1, "b:1": 80})
+    assert Ketama({"a:1": 1, "b:1": 80}, variant="ketama").distribution()["a:1"] == 0
+    ring = Ketama({"a:1": 1, "b:1": 78})
+    assert ring.distribution()["a:1"] > 0
+    for weight in (0.1, 78):
+        with pytest.raises(ConfigError, match="would get no keys"):
+            ring.add_node("c:1", weight)
+    ring.add_node("c:1")
+    ring.add_node("d:1", 70)
+    ring.remove_node("c:1")
+    assert ring.distribution()["a:1"] == 0
+    ring.add_node("e:1", 70)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("make", [ConsistentHash, Ketama, Maglev, BoundedLoad])
 @settings(max_examples=20, deadline=None)
