@@ -18,6 +18,8 @@ use crate::system::{descriptor_limit, open_descriptors};
 
 /// The number of descriptors that clients leave for buffered bodies, health checks and the rest of the program.
 const RESERVE: usize = 64;
+/// How many bodies may always be sent from files, on descriptors of the reserve. Otherwise all could wait for each other.
+const FILES_MIN: usize = 8;
 
 /// How long a connection must be idle before it may be closed to make room for a new client. On a connection
 /// that was used more recently, the next request may well be in flight already.
@@ -28,6 +30,8 @@ pub(super) struct Admission {
     /// How many clients the process has descriptors for, and when that was counted.
     room: Mutex<Option<(usize, Instant)>>,
     open: AtomicUsize,
+    /// The number of requests that need a third descriptor, because their body is sent from a file.
+    files: AtomicUsize,
     closed: Notify,
     /// Idle connections wait for this notification. They are woken in the order in which they began to wait.
     eviction: Notify,
@@ -45,12 +49,23 @@ impl Drop for Permit {
     }
 }
 
+/// Counts a request's third descriptor until it is dropped.
+pub(super) struct FilePermit<'a>(&'a Admission);
+
+impl Drop for FilePermit<'_> {
+    fn drop(&mut self) {
+        self.0.files.fetch_sub(1, Ordering::Relaxed);
+        self.0.closed.notify_waiters();
+    }
+}
+
 impl Admission {
     pub(super) fn new(connections_max: usize) -> Self {
         Self {
             connections_max,
             room: Mutex::default(),
             open: AtomicUsize::new(0),
+            files: AtomicUsize::new(0),
             closed: Notify::new(),
             eviction: Notify::new(),
             is_crowded: AtomicBool::new(false),
@@ -62,7 +77,7 @@ impl Admission {
     /// until there is room. `requests` counts the open requests, each of which has a connection to a backend.
     pub(super) async fn admit(self: &Arc<Self>, client: &TcpStream, requests: &AtomicU64) -> Permit {
         loop {
-            let limit = self.connections_max.min(self.room(client, requests));
+            let limit = self.connections_max.min(self.beside_files(self.room(client, requests)));
             if self.open.load(Ordering::Relaxed) < limit {
                 self.open.fetch_add(1, Ordering::Relaxed);
                 return Permit(Arc::clone(self));
@@ -88,6 +103,25 @@ impl Admission {
         }
     }
 
+    /// Waits until a request whose body is in a file may also open a connection to a backend.
+    pub(super) async fn admit_file(&self) -> FilePermit<'_> {
+        loop {
+            let room = locked(&self.room).map_or(usize::MAX, |(clients, _)| clients);
+            if self.files.load(Ordering::Relaxed) < FILES_MIN
+                || self.open.load(Ordering::Relaxed) < self.beside_files(room)
+            {
+                self.files.fetch_add(1, Ordering::Relaxed);
+                return FilePermit(self);
+            }
+            let _ = timeout(ROUND, self.closed.notified()).await;
+        }
+    }
+
+    /// Returns what is left of the `room` for clients. Two files take as many descriptors as one client.
+    fn beside_files(&self, room: usize) -> usize {
+        room.saturating_sub(self.files.load(Ordering::Relaxed).div_ceil(2))
+    }
+
     /// Returns how many clients fit into the limit of open files, if each also gets a connection to a backend.
     fn room(&self, client: &TcpStream, requests: &AtomicU64) -> usize {
         let mut room = locked(&self.room);
@@ -100,9 +134,10 @@ impl Admission {
         let open = self.open.load(Ordering::Relaxed);
         // Counting takes time for each descriptor. A new socket gets the lowest free number, so low means plenty.
         if open.max(client.descriptor() as usize) < limit / 4 {
+            *room = None;
             return usize::MAX;
         }
-        let own = open + requests.load(Ordering::Relaxed) as usize;
+        let own = open + self.files.load(Ordering::Relaxed) + requests.load(Ordering::Relaxed) as usize;
         let others = (open_descriptors().unwrap_or(0) as usize).saturating_sub(own);
         let free = limit.saturating_sub(others);
         let clients = ((free - RESERVE.min(free / 4)) / 2).max(1);

@@ -160,6 +160,10 @@ impl Conversation<'_> {
         } else {
             self.stream(&request)?
         };
+        let _file = match upload.spool {
+            Some(_) => Some(Box::pin(state.admission.admit_file()).await),
+            None => None,
+        };
         let (mut response, mut attempt) = self.ask(&request, upload, &route.backends, (&key, pinned)).await?;
         if let Some(name) = &route.cookie
             && let id = session_id(attempt.open.address())

@@ -12,7 +12,9 @@ import subprocess
 import sys
 import tempfile
 import threading
+import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -267,6 +269,41 @@ def test_idle_clients_leave_descriptors_for_new_ones(servers: list[str]) -> None
             client = stack.enter_context(contextlib.closing(HTTPConnection(address, timeout=TIMEOUT)))
             client.request("GET", "/")
             assert client.getresponse().read().decode() == servers[0]
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="changes the limit of another process")
+def test_large_buffered_uploads_wait_for_descriptors() -> None:
+    class Slow(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            self.rfile.read(int(self.headers["Content-Length"]))
+            time.sleep(0.3)
+            self.send_response(204)
+            self.end_headers()
+
+    class Server(ThreadingHTTPServer):
+        request_queue_size = 128
+
+    def body() -> Iterator[bytes]:
+        yield bytes(100_000)
+        time.sleep(0.3)  # until the proxy has admitted as many clients as it can
+
+    def upload(_: int) -> int:
+        with contextlib.closing(HTTPConnection(address, timeout=TIMEOUT)) as client:
+            client.request("POST", "/", body())
+            return client.getresponse().status
+
+    with (
+        Server(("127.0.0.1", 0), Slow) as server,
+        command("--to", f"127.0.0.1:{server.server_port}") as (process, address),
+        ThreadPoolExecutor(81) as threads,
+    ):
+        psutil.Process(process.pid).rlimit(psutil.RLIMIT_NOFILE, (128, 128))
+        threads.submit(server.serve_forever)
+        try:
+            assert set(threads.map(upload, range(80))) == {204}
+        finally:
+            server.shutdown()
 
 
 @pytest.mark.slow
