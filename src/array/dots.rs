@@ -179,7 +179,7 @@ impl<T: Float + Mul<Output = T>> Rows<T> {
     ) {
         let mut held = *lanes;
         for group in 0..columns.len() / LANES {
-            for row in 0..ROWS {
+            for (row, lanes) in held.iter_mut().enumerate() {
                 // The CPU does not foresee reads that alternate between short rows, nor far enough along a long one.
                 if LANES >= 8 {
                     let read = self.starts[0].wrapping_add((group * ROWS + row) * LANES);
@@ -188,7 +188,7 @@ impl<T: Float + Mul<Output = T>> Rows<T> {
                     }
                 }
                 // SAFETY: as the caller promises.
-                unsafe { self.from(row).add_to(&mut held[row], columns.start + group * LANES, false) }
+                unsafe { self.from(row).add_to(lanes, columns.start + group * LANES, false) }
             }
         }
         *lanes = held;

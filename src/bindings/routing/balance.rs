@@ -474,7 +474,7 @@ impl PyBalancer {
     /// Return the state of each backend.
     fn _states(slf: &Bound<'_, Self>, py: Python<'_>) -> PyResult<Vec<BackendState>> {
         let this = Self::built(slf)?;
-        this.shared.reseed_after_fork(py)?;
+        this.shared.restart_after_fork(py)?;
         let now = this.shared.now(py)?;
         let states = this.shared.locked(py, |inner| {
             inner.balancer.expire(now, &this.view);
@@ -620,7 +620,7 @@ impl BalancerLayer {
         key: Option<&Bound<'_, PyAny>>,
         exclude: Option<&Bound<'_, PyAny>>,
     ) -> PyResult<Py<PyAny>> {
-        self.shared.reseed_after_fork(py)?;
+        self.shared.restart_after_fork(py)?;
         let mut kept = None;
         let key = self.shared.key(key, &mut kept)?;
         if self.lock_free

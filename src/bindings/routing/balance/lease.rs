@@ -34,7 +34,7 @@ impl PyLease {
     ) -> PyResult<Self> {
         let py = balancer.py();
         let this = PyBalancer::built(balancer)?;
-        this.shared.reseed_after_fork(py)?;
+        this.shared.restart_after_fork(py)?;
         let now = this.shared.now(py)?;
         // No background thread enforces timeouts. Instead, end expired leases here, so that they do not count
         // as load in this pick.

@@ -123,7 +123,7 @@ struct ProxyBalancer {
 
 impl ProxyBalancer {
     fn start(py: Python<'_>, balancer: &BalancerLayer) -> PyResult<Arc<dyn Chooser>> {
-        balancer.shared.reseed_after_fork(py)?;
+        balancer.shared.restart_after_fork(py)?;
         if balancer.shared.clock.get().is_some() {
             return Err(errors::config(
                 "the balancer has a clock of its own, which a proxy cannot read; build it without `clock`",

@@ -77,7 +77,7 @@ impl SharedBalancer {
     /// Restarts the balancer at its first use in a forked child, so that the children do not all make the same
     /// picks. Also reseeds the policy, unless the user chose the seed.
     #[inline]
-    pub(super) fn reseed_after_fork(&self, py: Python<'_>) -> PyResult<()> {
+    pub(super) fn restart_after_fork(&self, py: Python<'_>) -> PyResult<()> {
         if self.forks.load(Ordering::Acquire) == forks() { Ok(()) } else { self.leave_parent(py) }
     }
 
