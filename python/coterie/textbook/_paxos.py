@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import Any
 
 from coterie._coterie import TextbookPaxos
-from coterie.exceptions import ConfigError, UnavailableError, UnknownNodeError
+from coterie.exceptions import ConfigError, UnavailableError, UnknownNodeError, UnknownOutcomeError
 from coterie.sim import Player
 from coterie.sim._player.attributes import shown
+from coterie.textbook._delivery import deliver
 from coterie.textbook._group import Group, call_if_defined, index_of, is_stopped, listed
 from coterie.textbook._lists import ReadOnlyList
 from coterie.textbook._narrators import PaxosNarrator
@@ -32,7 +34,7 @@ class Paxos(Group, Playable):
     ----------
     nodes : iterable
         The members: your own objects, or just names. Members may have two methods:
-        ``receive_proposal(value, id)`` is called for each proposal, and ``receive_decision(value)`` with the
+        ``receive_proposal(value, id)`` is called for each proposal, and ``receive_decision(value)`` once with the
         chosen value. A member that is down learns the chosen value after it restarts.
     seed : int, default 0
         The seed of the random pauses.
@@ -123,8 +125,12 @@ class Paxos(Group, Playable):
         Raises
         ------
         UnavailableError
-            `node` is down, or it knows no chosen value and fewer than a majority of the nodes are running. In the
-            second case, the node keeps trying, so `value` may still be chosen later.
+            `node` is down.
+        UnknownOutcomeError
+            `node` knows no chosen value, and fewer than a majority of the nodes are running. It keeps trying, so
+            `value` may still be chosen.
+        UndeliveredDecisionError
+            The error's ``value`` is chosen, but the ``receive_decision`` of a node has raised.
         UnknownNodeError
             `node` is not in :attr:`nodes`.
         """
@@ -132,7 +138,7 @@ class Paxos(Group, Playable):
         return self.propose_all([(index, value)])
 
     def decide(self, value: object) -> Any:
-        """Announce the chosen value to all nodes, and return it.
+        """Announce the chosen value to the nodes that lack it, and return it.
 
         If no value was chosen yet, `value` is chosen; see :meth:`propose`.
         """
@@ -154,8 +160,8 @@ class Paxos(Group, Playable):
 
         Raises
         ------
-        UnavailableError
-            All proposers are down, or fewer than a majority of the nodes are running.
+        UnavailableError, UnknownOutcomeError, UndeliveredDecisionError
+            See :meth:`propose`.
         UnknownNodeError
             No node has one of the indexes.
 
@@ -177,8 +183,8 @@ class Paxos(Group, Playable):
                 call_if_defined(self._lineup[receiver], "receive_proposal", snapshot(value), number)
         chosen = self._members.propose(numbered)
         if chosen is None:
-            raise UnavailableError(
-                "no value was chosen: fewer than a majority of the nodes are running; "
+            raise UnknownOutcomeError(
+                "no value is chosen yet: fewer than a majority of the nodes are running; "
                 "the proposal may still be chosen after a restart"
             )
         self._chosen = chosen
@@ -204,9 +210,12 @@ class Paxos(Group, Playable):
         return possible
 
     def _inform(self, indexes: list[int]) -> None:
+        nodes = [self._lineup[index] for index in indexes if index not in self._informed]
         self._informed.update(indexes)
-        for index in indexes:
-            call_if_defined(self._lineup[index], "receive_decision", self._chosen_value())
+        deliveries = [
+            (node, partial(call_if_defined, node, "receive_decision", self._chosen_value())) for node in nodes
+        ]
+        deliver(deliveries, "a value is chosen", self._chosen_value())
 
     def _set_running(self, index: int, *, running: bool) -> None:
         super()._set_running(index, running=running)
@@ -217,7 +226,7 @@ class Paxos(Group, Playable):
             if each not in self._crashed and not is_stopped(node)
         ]
         if running and self._informed.intersection(up):
-            self._inform([each for each in up if each not in self._informed])
+            self._inform(up)
 
     def play(self) -> Player:
         """Animate the proposals so far, with their ballots and promises. A notebook displays the group this way."""
@@ -267,7 +276,11 @@ def paxos(proposers: Sequence[object], acceptors: Sequence[object], *, seed: int
     ConfigError
         There is no proposer or no acceptor, or an unknown response has prevented a majority.
     UnavailableError
-        Fewer than a majority of the acceptors accepted the value.
+        No acceptor has accepted a value.
+    UnknownOutcomeError
+        Only a minority has accepted the value, so a later round may still choose it.
+    UndeliveredDecisionError
+        The error's ``value`` is chosen, but a proposer has raised when it was told.
 
     Examples
     --------
@@ -279,7 +292,7 @@ def paxos(proposers: Sequence[object], acceptors: Sequence[object], *, seed: int
     """
     proposer = PaxosProposer(proposers)
     acceptor = PaxosAcceptor(acceptors, seed=seed)
-    acceptor.process(proposer.request())
+    acceptor._run(proposer.request())  # noqa: SLF001 - no proposal outlives this call
     response = acceptor.response()
     proposer.respond(response)
     return snapshot(response[0])

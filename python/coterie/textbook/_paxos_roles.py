@@ -5,10 +5,12 @@ from __future__ import annotations
 import itertools
 import secrets
 from collections.abc import Iterable, Mapping
+from functools import partial
 from typing import Any
 
 from coterie._coterie import TextbookPaxos, textbook_conclude
-from coterie.exceptions import ConfigError, UnavailableError, UnknownNodeError
+from coterie.exceptions import ConfigError, UnavailableError, UnknownNodeError, UnknownOutcomeError
+from coterie.textbook._delivery import deliver
 from coterie.textbook._group import FixedNodes, call_if_defined, is_stopped, listed
 from coterie.textbook._memory import Remembering, recall, remember
 from coterie.textbook._paxos_steps import (
@@ -158,8 +160,8 @@ class PaxosProposer:
             The values that the acceptors have accepted. They are all the same.
         """
         for chosen in itertools.islice(_checked_values(response, "PaxosProposer"), 1):
-            for node in self.nodes:
-                _tell_proposer(node, chosen)
+            deliveries = [(node, partial(_tell_proposer, node, chosen)) for node in self.nodes]
+            deliver(deliveries, "a value is chosen", snapshot(chosen))
 
     def prepare(self, acceptors: PaxosAcceptor) -> list[Sent]:
         """Let each running node begin an attempt, in a round above all that it has heard of.
@@ -283,8 +285,18 @@ class PaxosAcceptor(FixedNodes):
         Raises
         ------
         UnavailableError
-            There is no value, or fewer than a majority of the nodes have accepted the chosen value.
+            There is no value, or all nodes are stopped or refuse it.
+        UnknownOutcomeError
+            Only a minority is running or has accepted the value, so a later round may still choose it.
         """
+        try:
+            self._run(request)
+        except UnavailableError as error:
+            if self._waiting:
+                raise UnknownOutcomeError(f"{error}; the next round tries the proposals again") from None
+            raise
+
+    def _run(self, request: Iterable[object]) -> None:
         values = list(map(snapshot, _checked_values(request, "PaxosAcceptor")))
         if not values:
             raise UnavailableError("no value was chosen: no running node has proposed one")
@@ -336,7 +348,7 @@ class PaxosAcceptor(FixedNodes):
             for refusal in refusals.values():
                 if isinstance(refusal, ConfigError):
                     raise refusal
-            raise UnavailableError(
+            raise (UnknownOutcomeError if self._accepted else UnavailableError)(
                 f"only {len(self._accepted)} of {len(states)} acceptors accepted {value!r}; a majority must"
             ) from next(filter(None, refusals.values()))
 

@@ -3,22 +3,32 @@
 from __future__ import annotations
 
 import functools
+import itertools
 import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from coterie import sim
-from coterie._base.warning import warn_caller
 from coterie.exceptions import ConfigError, UnavailableError, UnknownOutcomeError
 from coterie.raft import Membership, Node, Status, answers, errors, requests
 from coterie.sim._player.attributes import shown
 from coterie.sim._world import player_of
 from coterie.textbook import _raft_disks
-from coterie.textbook._group import Group, Uncopyable, call_if_defined, index_of, listed, refuse_count
+from coterie.textbook._delivery import Delivery, deliver
+from coterie.textbook._group import (
+    Group,
+    Uncopyable,
+    call_if_defined,
+    index_of,
+    is_stopped,
+    listed,
+    refuse_count,
+)
 from coterie.textbook._lists import ReadOnlyList
+from coterie.textbook._memory import recall
 from coterie.textbook._playing import Playable, names_of
 from coterie.textbook._raft_disks import TIMEOUT
-from coterie.textbook._raft_nodes import Follower, Leader, Observer, is_observer, unknown_role, voters_among  # noqa: F401 - pickles of 0.3.0 name them here
+from coterie.textbook._raft_nodes import Follower, Leader, Observer, check_logs, is_observer, voters_among  # noqa: F401 - pickles of 0.3.0 name them here
 from coterie.textbook._values import keep_identity, snapshot
 
 __all__ = ["Raft", "raft"]
@@ -53,7 +63,7 @@ class Raft(Group, Uncopyable, Playable):
     nodes : iterable
         The members: your own objects, or just names. If a member has a method ``receive_start()``, it is
         called when an election begins; ``receive_vote(candidate)`` is called when the member learns of a new
-        leader, and ``receive_log(log)`` with its committed values after :meth:`append`. A member whose attribute
+        leader, and ``receive_log(log)`` with all its committed values, once each time they have grown. A member whose attribute
         ``role`` is "observer" receives the log but never votes.
     seed : int, default 0
         The seed of the random timeouts: the same seed elects the same nodes.
@@ -93,7 +103,7 @@ class Raft(Group, Uncopyable, Playable):
     def __init__(self, nodes: Iterable[object], *, seed: int = 0) -> None:
         super().__init__(nodes)
         keep_identity(self._lineup)
-        voters = [position + 1 for position in _checked_voters(self._lineup)]
+        voters = [position + 1 for position in voters_among(self._lineup)]
         observers = [id for id in range(1, len(self._lineup) + 1) if id not in voters]
         self._voters = voters
         self._world = self._new_world(observers, seed)
@@ -107,6 +117,9 @@ class Raft(Group, Uncopyable, Playable):
         self._logs_at_crash: dict[int, list[object]] = {}
         # The term whose leader each member was last told of.
         self._announced: dict[int, int] = {}
+        # How many values each member has got in `receive_log`.
+        self._delivered = [0] * len(self._lineup)
+        self._is_proposing = False
 
     def _new_world(self, observers: list[int], seed: int) -> sim.World:
         membership = Membership.of(self._voters, observers)
@@ -184,10 +197,10 @@ class Raft(Group, Uncopyable, Playable):
 
     def _follow_nodes(self) -> None:
         super()._follow_nodes()
-        are_observers = list(map(is_observer, self._lineup))
-        if are_observers != self._were_observers:
-            self._were_observers = are_observers
-            warn_caller("changing which nodes are observers has no effect: the voters of a Raft are fixed")
+        if list(map(is_observer, self._lineup)) != self._were_observers:
+            raise ConfigError(
+                "the voters of a Raft are fixed: restore the nodes' roles, or create another Raft"
+            )
 
     def _majority_problem(self) -> str:
         return _raft_disks.majority_problem(self._world, self._voters)
@@ -237,7 +250,11 @@ class Raft(Group, Uncopyable, Playable):
             raise UnavailableError(
                 f"no leader was elected within {TIMEOUT:.0f} simulated seconds: {self._majority_problem()}"
             )
-        self._announce()
+        if self._is_proposing:  # an error must not suggest that the value is committed
+            for _, call in self._votes():
+                call()
+        else:
+            self._announce("a leader is elected", self.leader)
 
     @_in_turn
     def vote(self, candidate: object) -> bool:
@@ -265,15 +282,13 @@ class Raft(Group, Uncopyable, Playable):
         if id not in self._voters or id - 1 not in self._running():
             return False
         leader = self._world.leader
-        if leader == id:
-            return True
         if leader is None:
             self._world.request(id, requests.Campaign())
-        else:
+        elif leader != id:
             self._world.request(leader, requests.Transfer(to=id))
         elected = self._world.run_until(lambda world: world.leader == id, TIMEOUT)
         if elected:
-            self._announce()
+            self._announce("a leader is elected", candidate)
         return elected
 
     @_in_turn
@@ -291,19 +306,18 @@ class Raft(Group, Uncopyable, Playable):
             The leader does not know whether the value was or will be committed.
         UnavailableError
             No leader accepted the value within 30 simulated seconds.
+        UndeliveredDecisionError
+            The value is committed, but a method of a node has raised.
         """
-        self._running()
+        if any(isinstance(self._lineup[index], Follower) for index in self._running()):
+            check_logs(self._lineup, self.log)
         # The value stays in this object, and the members replicate only a number that identifies it.
         command = str(len(self._commands)).encode()
         self._commands[command] = snapshot(value)
         index = self._commit(command)
         self._committed[index] = self._commands[command]
         self._world.run_until(lambda _: all(status.commit >= index for status in self._statuses()), CATCH_UP)
-        self._announce()
-        for status in self._statuses():
-            node = self._lineup[status.id - 1]
-            if status.commit >= index and hasattr(node, "receive_log"):
-                call_if_defined(node, "receive_log", list(self.log))
+        self._announce("the value is committed", value)
 
     def _commit(self, command: bytes) -> int:
         """Propose a command until a leader accepts it, and return its index in the log."""
@@ -320,7 +334,11 @@ class Raft(Group, Uncopyable, Playable):
     def _propose(self, command: bytes) -> int | None:
         """Return the log index at which a command was committed; None if it was refused."""
         if self._world.leader is None:
-            self.start()
+            self._is_proposing = True
+            try:
+                self.start()
+            finally:
+                self._is_proposing = False
         leader = self._world.leader
         if leader is None:
             return None
@@ -336,8 +354,12 @@ class Raft(Group, Uncopyable, Playable):
             )
         return answer.value.last.index if isinstance(answer.value, answers.Committed) else None
 
-    def _announce(self) -> None:
-        """Call ``receive_vote`` of each member that has heard of the leader since the last call."""
+    def _announce(self, outcome: str, value: object) -> None:
+        """Let the members catch up, and tell their nodes what is new to them."""
+        deliver(itertools.chain(self._votes(), self._logs()), outcome, value)
+
+    def _votes(self) -> Iterator[Delivery]:
+        """Yield ``receive_vote`` for each member that has heard of the leader since the last call."""
         self._world.run_until(
             lambda world: all(it.leader == world.leader for it in self._statuses()), CATCH_UP
         )
@@ -345,7 +367,29 @@ class Raft(Group, Uncopyable, Playable):
             self._term = max(self._term, status.term)
             if status.leader is not None and self._announced.get(status.id) != status.term:
                 self._announced[status.id] = status.term
-                call_if_defined(self._lineup[status.id - 1], "receive_vote", self._lineup[status.leader - 1])
+                node, leader = self._lineup[status.id - 1], self._lineup[status.leader - 1]
+                yield node, functools.partial(call_if_defined, node, "receive_vote", leader)
+
+    def _logs(self) -> Iterator[Delivery]:
+        """Yield ``receive_log`` for each member whose committed values have grown since the last call."""
+        if not self._commands:
+            return
+        self._world.run_until(_raft_disks.is_settled, CATCH_UP)
+        for index, node in enumerate(self._lineup):
+            # Look anew for each node, because the one before it may have appended a value.
+            status = self._world.nodes[index + 1]
+            if status is not None and hasattr(node, "receive_log") and not is_stopped(node):
+                log = list(self._committed_at(status).values())
+                if len(log) > self._delivered[index]:
+                    self._delivered[index] = len(log)
+                    yield node, functools.partial(self._send_log, index, log)
+
+    def _send_log(self, index: int, log: list[object]) -> None:
+        if self._count_delivered(index) <= len(log):  # a log that is sent again must not follow a longer one
+            call_if_defined(self._lineup[index], "receive_log", snapshot(log))
+
+    def _count_delivered(self, index: int) -> int:
+        return self._delivered[index]
 
     @_in_turn
     def play(self) -> sim.Player:
@@ -377,31 +421,37 @@ class _Round(Raft):
     def _set_running(self, index: int, *, running: bool) -> None:
         Group._set_running(self, index, running=running)  # noqa: SLF001 - a stopped node's log is on its disk
 
+    def _announce(self, outcome: str, value: object) -> None:  # noqa: ARG002 - nothing is stored yet
+        for _, call in self._votes():
+            call()
+
+    def _count_delivered(self, index: int) -> int:
+        return int((recall(self._lineup[index], "raft") or {}).get("delivered", 0))
+
     def run(self, value: object) -> Any:
         """Elect a leader and replicate a value. Return the leader."""
         up = {index + 1: self._disks[index] for index in self._running() if index + 1 in self._voters}
         latest = max(up, key=lambda id: (up[id].term, up[id].is_leader), default=None)
         if latest is not None and up[latest].is_leader:
             self._world.request(latest, requests.Campaign())
+        value = snapshot(value)
         self.start()
+        deliveries: list[Delivery] = []
         if value is not None:
-            value = snapshot(value)
             elected = self._world.leader
             self._follow_nodes()
             self._commit(shown(value).encode(errors="replace"))
             if self._world.leader != elected:  # it has stopped itself
-                self._announce()
+                deliveries += self._votes()
         self._world.run_until(_raft_disks.is_settled, CATCH_UP)
         disks = _raft_disks.disks_after(self._world, self._disks, value)
         leader = self.leader  # it may stop itself in `receive_log`
-        # If a node raises an exception, a new group is not founded, but an existing one keeps what it has committed.
-        is_new = not any(disk.term for disk in self._disks)
-        if not is_new:
-            _raft_disks.store(self._lineup, disks)
-        for node, disk in zip(self._lineup, disks, strict=True):
-            call_if_defined(node, "receive_log", snapshot(disk.committed))
-        if is_new:
-            _raft_disks.store(self._lineup, disks)
+        for index, (node, disk) in enumerate(zip(self._lineup, disks, strict=True)):
+            if len(log := disk.committed) > disk.delivered and not is_stopped(node):
+                disks[index] = disk._replace(delivered=len(log))
+                deliveries.append((node, functools.partial(self._send_log, index, log)))
+        _raft_disks.store(self._lineup, disks)
+        deliver(deliveries, "the log is committed", snapshot(value))
         return leader
 
 
@@ -433,9 +483,11 @@ def raft(nodes: Sequence[Any], value: object = None, *, seed: int = 0) -> Any:
     Raises
     ------
     ConfigError
-        A node has another role, all nodes are observers, or the nodes have the logs of different groups.
+        A node has another role, all nodes are observers, or the nodes have logs from elsewhere.
     UnavailableError
         Fewer than a majority of the voters are running.
+    UndeliveredDecisionError
+        The value is committed, but the ``receive_log`` of a node has raised.
 
     Examples
     --------
@@ -458,9 +510,3 @@ def raft(nodes: Sequence[Any], value: object = None, *, seed: int = 0) -> Any:
         if not is_observer(node) and hasattr(node, "role"):
             node.role = "leader" if node is leader else "follower"
     return leader
-
-
-def _checked_voters(nodes: Sequence[object]) -> list[int]:
-    if message := unknown_role(nodes):
-        raise ConfigError(message)
-    return voters_among(nodes)

@@ -13,7 +13,7 @@ from coterie.raft import Membership, Node, Position, Run, records, requests
 from coterie.raft.membership import AddVoter, Demote
 from coterie.textbook._group import is_stopped
 from coterie.textbook._memory import has_memory, recall, remember
-from coterie.textbook._raft_nodes import has_lost_log, is_observer
+from coterie.textbook._raft_nodes import check_logs, has_lost_log, is_observer
 from coterie.textbook._values import is_alike
 
 #: The time limit for each step of a simulation, in simulated seconds. Without faults, a step finishes sooner.
@@ -39,6 +39,8 @@ class Disk(NamedTuple):
     entries: tuple[Entry, ...] = ()
     #: How many of the entries the node knows to be committed.
     commit: int = 0
+    #: How many values the node has got in ``receive_log``.
+    delivered: int = 0
 
     @property
     def committed(self) -> list[object]:
@@ -85,6 +87,7 @@ def load(nodes: Sequence[object]) -> tuple[list[Disk], int]:
     lasting = {id(node): disk.token for node, disk in zip(nodes, disks, strict=True) if has_memory(node)}
     voters = frozenset(lasting[id(node)] for node in nodes if id(node) in lasting and not is_observer(node))
     running = [position for position, node in enumerate(nodes) if not is_stopped(node)]
+    check_logs(nodes, max((disk.committed for disk in disks), key=len))
     if not is_bound:
         for position in running:
             disks[position] = Disk(disks[position].token, voters, epoch=1)

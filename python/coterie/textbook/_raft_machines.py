@@ -45,8 +45,9 @@ class Machines:
         self.sent: list[Sent] = []
         #: The committed values of each member, as far as it has learned them in this round.
         self.logs: dict[int, list[object]] = {member: [] for member in positions}
-        #: Called with a member whose log has grown to at least what it had committed in earlier rounds.
+        #: Called with a member whose log has grown beyond what its node has received.
         self.on_commit: Callable[[int], object] = lambda _: None
+        self._delivered = [disk.delivered for disk in self.disks]
         self._alarms: dict[tuple[int, Any], float] = {}
         # Values of earlier rounds are found here, and keep their identity.
         self._values = _raft_disks.values_of(self.disks)
@@ -99,6 +100,7 @@ class Machines:
                 is_leader=status.role == "Leader",
                 entries=entries_of(machine.log, self._value_of),
                 commit=max(self.disks[member].commit, status.commit + 1 - FIRST),
+                delivered=self._delivered[member],
             )
 
     def _value_of(self, term: int, index: int, command: bytes) -> object:
@@ -127,5 +129,6 @@ class Machines:
     def _commit(self, member: int, runs: Iterable[Run]) -> None:
         entries = entries_of(runs, self._value_of)
         self.logs[member] += [value for _, command, value in entries if command is not None]
-        if len(self.logs[member]) >= len(self.disks[member].committed):
+        if len(self.logs[member]) > self._delivered[member]:
+            self._delivered[member] = len(self.logs[member])
             self.on_commit(member)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from coterie._base.warning import warn_caller
 from coterie.exceptions import ConfigError
+from coterie.textbook._group import is_stopped
 from coterie.textbook._memory import Remembering, recall, remember
 from coterie.textbook._values import is_alike
 
@@ -59,12 +59,6 @@ class Follower(Remembering):
 
     def receive_log(self, log: list[Any]) -> None:
         """Receive the replicated log."""
-        earlier = getattr(self, "log", None)
-        if isinstance(earlier, list) and not is_alike(earlier, list(log)[: len(earlier)]):
-            warn_caller(
-                f"{self!r} loses a part of its log, because its group has committed other values: change a log only "
-                "through raft(nodes, value) or Raft.append, and give a new Raft new nodes"
-            )
         self.log = log
         remember(self, "log", {"has_values": bool(log)})
 
@@ -105,20 +99,31 @@ def is_observer(node: object) -> bool:
     return _role(node) in _OBSERVERS
 
 
-def unknown_role(nodes: Sequence[object]) -> str | None:
-    """Return a message about the first node whose role Raft does not have, if there is one."""
+def voters_among(nodes: Sequence[object]) -> list[int]:
+    """Return the positions of the nodes that vote. There must be one, and no role may be unknown."""
     for node in nodes:
         if _role(node) not in _VOTERS | _OBSERVERS:
-            return f'{node!r} has the role {_role(node)!r}; there are "leader", "follower" and "observer"'
-    return None
-
-
-def voters_among(nodes: Sequence[object]) -> list[int]:
-    """Return the positions of the nodes that vote. There must be one."""
+            raise ConfigError(
+                f'{node!r} has the role {_role(node)!r}; there are "leader", "follower" and "observer"'
+            )
     voters = [position for position, node in enumerate(nodes) if not is_observer(node)]
     if not voters:
         raise ConfigError("all nodes are observers; at least one must be a voter")
     return voters
+
+
+def check_logs(nodes: Sequence[object], committed: list[object]) -> None:
+    """Refuse a `Follower` whose log has values that the group's log would overwrite."""
+    for node in nodes:
+        if not isinstance(node, Follower) or is_stopped(node):
+            continue
+        log = getattr(node, "log", None)
+        is_replaced = type(node).receive_log is Follower.receive_log or recall(node, "log") is not None
+        if is_replaced and isinstance(log, list) and not is_alike(log, committed[: len(log)]):
+            raise ConfigError(
+                f"the log of {node!r} has values that this group has not committed, and would lose them: "
+                "use new nodes, or set its `log` to []"
+            )
 
 
 def has_lost_log(node: object) -> bool:

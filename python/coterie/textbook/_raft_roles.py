@@ -12,7 +12,8 @@ from coterie.raft import requests
 from coterie.textbook._group import FixedNodes, Uncopyable, call_if_defined, is_stopped
 from coterie.textbook._lists import ReadOnlyList
 from coterie.textbook._raft_machines import Machines, Sent, encode
-from coterie.textbook._raft_nodes import unknown_role, voters_among
+from coterie.textbook._raft_nodes import voters_among
+from coterie.textbook._values import keep_identity, snapshot
 
 __all__ = ["RaftFollower", "RaftLeader"]
 
@@ -24,6 +25,7 @@ class _Role(FixedNodes, Uncopyable):
         super().__init__(nodes)
         if len(self._lineup) < 2:
             raise ConfigError("Raft by hand needs at least two nodes: a leader and a follower")
+        keep_identity(self._lineup)
         self._candidate = voters_among(self._lineup)[0]
         positions = [each for each in range(len(self._lineup)) if is_selected(each, self._candidate)]
         self._group = Machines(self._lineup, positions)
@@ -86,15 +88,13 @@ class RaftLeader(_Role):
     def __init__(self, nodes: Iterable[object], value: object = None) -> None:
         super().__init__(nodes, operator.eq)
         self._machine = self._group.machines[self._candidate]
-        self._value = value
+        self._value = snapshot(value)
         # The nodes that have answered this node, and those that have been told that it leads, by position.
         self._reached = {self._candidate}
         self._informed: set[int] = set()
         disks = self._group.disks
         # How many committed values this round must have before `log` shows them.
         self._awaited = 0
-        if message := unknown_role(self._lineup):
-            warn_caller(f"{message}, so it counts as a follower")
         if len(disks[self._candidate].entries) < max(disk.commit for disk in disks):
             warn_caller(
                 f"{self._lineup[self._candidate]!r} lacks committed entries, so it cannot be elected: "

@@ -10,8 +10,8 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from coterie import ConfigError
-from coterie.textbook import Acceptor, Follower, Paxos, Raft, RaftLeader, paxos, raft
+from coterie import ConfigError, UndeliveredDecisionError, UnknownOutcomeError
+from coterie.textbook import Acceptor, Follower, Paxos, Raft, RaftFollower, RaftLeader, paxos, raft
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -79,3 +79,98 @@ def test_logs_and_decisions_are_read_only():
         with pytest.raises(TypeError, match=r"read-only|final"):
             values.append("x")
         assert values == []
+
+
+class Learner:
+    def __init__(self, failures=0):
+        self.heard, self.failures = [], failures
+
+    def receive_log(self, news):
+        if self.failures:
+            self.failures -= 1
+            raise OSError("the disk is full")
+        self.heard.append(news)
+
+    receive_decision = receive_log
+
+
+def test_a_node_learns_the_chosen_value_once():
+    members, acceptors = [Learner() for _ in range(3)], [Learner() for _ in range(3)]
+    group = Paxos(members)
+    for value in ("tea", "coffee"):
+        group.propose(value)
+        paxos([value], acceptors)
+    paxos(acceptors, acceptors)
+    assert [node.heard for node in members + acceptors] == [["tea"]] * 6
+
+
+def test_a_restarted_member_gets_the_log_during_the_next_call_and_only_once():
+    nodes = [Learner() for _ in range(3)]
+    cluster = Raft(nodes)
+    cluster.append(1)
+    late = cluster.leader
+    cluster.crash(late)
+    cluster.append(2)
+    cluster.append(3)
+    cluster.restart(late)
+    cluster.start()
+    assert late.heard == [[1], [1, 2, 3]]
+    assert cluster.vote(late)
+    assert sorted(len(node.heard) for node in nodes) == [2, 3, 3]
+
+
+def test_rounds_deliver_a_log_only_when_it_has_grown():
+    nodes = [Learner() for _ in range(3)]
+    for value in (None, 1, None):
+        raft(nodes, value)
+    leader, followers = RaftLeader(nodes, 2), RaftFollower(nodes)
+    for _ in range(8):
+        followers.process(leader.request())
+        leader.respond(followers.response())
+    raft(nodes)
+    assert [node.heard for node in nodes] == [[[1], [1, 2]]] * 3
+
+
+@pytest.mark.parametrize(
+    ("decide", "news"),
+    [
+        (lambda nodes: Paxos(nodes).propose("x"), "x"),
+        (lambda nodes: Raft(nodes).append("x"), ["x"]),
+        (lambda nodes: raft(nodes, "x"), ["x"]),
+    ],
+)
+def test_a_node_that_raises_keeps_the_outcome_from_no_other(decide, news):
+    nodes = [Learner(failures=2), Learner(failures=1), Learner()]
+    with pytest.raises(UndeliveredDecisionError, match="disk is full") as caught:
+        decide(nodes)
+    error = caught.value
+    assert (error.committed, error.value, error.participants, nodes[2].heard) == (
+        True,
+        "x",
+        nodes[:2],
+        [news],
+    )
+    with pytest.raises(UndeliveredDecisionError):
+        error.resend()
+    error.resend()
+    assert [node.heard for node in nodes] == [[news]] * 3
+
+
+@pytest.mark.parametrize("is_round", [False, True])
+def test_a_log_that_is_sent_again_never_follows_a_longer_one(is_round):
+    nodes = [Learner(failures=1)]
+    append = (lambda value: raft(nodes, value)) if is_round else Raft(nodes).append
+    with pytest.raises(UndeliveredDecisionError) as caught:
+        append(1)
+    append(2)
+    caught.value.resend()
+    assert nodes[0].heard == [[1, 2]]
+
+
+def test_a_proposal_that_may_still_be_chosen_has_an_unknown_outcome():
+    group = Paxos("ab")
+    group.crash("b")
+    with pytest.raises(UnknownOutcomeError):
+        group.propose("tea")
+    group.restart("b")
+    assert group.propose("coffee") == "tea"

@@ -122,7 +122,7 @@ def test_the_response_of_an_acceptor_counts():
         def response(self):
             return self.answer
 
-    with pytest.raises(UnavailableError, match="only 1 of 3") as caught:
+    with pytest.raises(coterie.UnknownOutcomeError, match="only 1 of 3") as caught:
         paxos(["tea"], [Acceptor(), Answering(), Answering()])
     assert "is False" in str(caught.value.__cause__)
     Answering.answer = "no"
@@ -195,7 +195,7 @@ def test_a_proposal_that_found_no_majority_is_tried_again():
     nodes = [Node(id) for id in range(2)]
     acceptors = PaxosAcceptor(nodes)
     nodes[1].stop()
-    with pytest.raises(UnavailableError, match="majority"):
+    with pytest.raises(coterie.UnknownOutcomeError, match="majority"):
         acceptors.process(["tea"])
     nodes[1].start()
     acceptors.process(["coffee"])
@@ -398,11 +398,15 @@ def test_copies_of_followers_go_on_and_emptied_logs_are_forgotten():
         raft([*nodes, *copies], 3)
 
 
-def test_a_follower_warns_when_a_new_group_replaces_its_log():
+def test_a_new_group_refuses_to_replace_the_log_of_a_follower():
     nodes = followers("a")
     raft(nodes, 1)
-    with pytest.warns(RuntimeWarning, match="loses a part of its log"):
+    with pytest.raises(ConfigError, match="would lose them"):
         Raft(nodes).append(2)
+    assert logs(nodes) == [[1]]
+    nodes[0].log.append("by hand")
+    with pytest.raises(ConfigError, match="would lose them"):
+        raft(nodes, 2)
 
 
 def test_rounds_by_hand_and_whole_rounds_continue_each_other():
@@ -500,7 +504,7 @@ def test_a_node_of_a_fixed_group_can_be_replaced_but_none_added():
     with pytest.warns(RuntimeWarning, match="the list that you passed"):
         cluster.append("y")
     replacement.role = "observer"
-    with pytest.warns(RuntimeWarning, match="voters of a Raft are fixed"):
+    with pytest.raises(ConfigError, match="voters of a Raft are fixed"):
         cluster.append("z")
 
 
