@@ -87,12 +87,13 @@ def load(nodes: Sequence[object]) -> tuple[list[Disk], int]:
     lasting = {id(node): disk.token for node, disk in zip(nodes, disks, strict=True) if has_memory(node)}
     voters = frozenset(lasting[id(node)] for node in nodes if id(node) in lasting and not is_observer(node))
     running = [position for position, node in enumerate(nodes) if not is_stopped(node)]
-    check_logs(nodes, max((disk.committed for disk in disks), key=len))
     if not is_bound:
+        check_logs(nodes, [])
         for position in running:
             disks[position] = Disk(disks[position].token, voters, epoch=1)
         return disks, 0
     group = _group_of(disks)
+    check_logs(nodes, group.committed)
     left_out = group.voters - tokens
     voters |= left_out
     # The log of a node from elsewhere may have other entries under the same terms and indexes.

@@ -270,7 +270,6 @@ def follower_row(cls: type) -> Row:
         observe=printed(two_rounds),
         calls=(("receive_vote", printed(two_rounds)), ("receive_log", printed(two_rounds))),
         assignments={"role": ("follower" if cls is textbook.Observer else "observer",)},
-        copies=("log",),
         results=("leader", "log"),
         repeats=(lambda it: textbook.raft([it, "other"], len(it.log)) and list(it.log),),
     )
