@@ -485,7 +485,7 @@ class Balancer(_coterie.Balancer, Generic[Backend]):
     @property
     def backends(self) -> list[Backend]:
         """A copy of the backends in service, without draining ones, in order. Change them with `add` and `remove`."""
-        if _inherited and self in _inherited:
+        if _inherited and id(self) in _inherited:
             resume(self)
         return self._in_service()
 
@@ -584,9 +584,10 @@ class Balancer(_coterie.Balancer, Generic[Backend]):
         return self
 
 
-_following: weakref.WeakSet[Balancer[Any]] = weakref.WeakSet()
+# The balancers that follow a service. The key is the `id`, because a dataclass is not hashable.
+_following: weakref.WeakValueDictionary[int, Balancer[Any]] = weakref.WeakValueDictionary()
 # Those of them that have yet to resume following their service after a fork.
-_inherited: weakref.WeakSet[Balancer[Any]] = weakref.WeakSet()
+_inherited: weakref.WeakValueDictionary[int, Balancer[Any]] = weakref.WeakValueDictionary()
 _FIRST_USES = ("pick", "lease", "stats")
 
 
@@ -621,7 +622,7 @@ def follow(balancer: Balancer[Backend], source: object, taken: Iterable[Backend]
         service: BackendSource = source  # type: ignore[assignment]  # only services have `feed`
         service.feed(balancer, taken)
         balancer._source = service  # noqa: SLF001 - the package's setter for this private attribute
-        _following.add(balancer)
+        _following[id(balancer)] = balancer
 
 
 def resume(balancer: Balancer[Backend]) -> None:
@@ -629,7 +630,7 @@ def resume(balancer: Balancer[Backend]) -> None:
     if (service := service_of(balancer)) is not None:
         service._resume()  # noqa: SLF001 - private because only balancers and rings call it
     # Only now, so that each use raises the error of a service that cannot be followed.
-    _inherited.discard(balancer)
+    _inherited.pop(id(balancer), None)
     for name in _FIRST_USES:
         if getattr(vars(balancer).get(name), "func", None) is _first_use:
             vars(balancer).pop(name, None)
@@ -640,8 +641,8 @@ def _leave_parent() -> None:
 
     Resuming is deferred because most forked children never use the balancers.
     """
-    for balancer in _following:
-        _inherited.add(balancer)
+    for balancer in _following.values():
+        _inherited[id(balancer)] = balancer
         for name in _FIRST_USES:
             vars(balancer).setdefault(name, functools.partial(_first_use, balancer, name))
 

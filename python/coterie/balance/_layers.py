@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from math import inf
-from typing import SupportsFloat
+from typing import Any, SupportsFloat
 
 from coterie._base.address import safe_repr
 from coterie._base.types import Key
@@ -37,8 +37,9 @@ class _Layer(Balancer[Backend]):
         """The balancer that this one wraps."""
         return self._below
 
-    def add(self, backend: Backend, weight: SupportsFloat = 1, *, labels: Labels | None = None) -> None:
-        self._below.add(backend, weight, labels=labels)
+    # `add` and `remove` pass on only the caller's arguments, because an override below may take no others.
+    def add(self, backend: Backend, *args: Any, **options: Any) -> None:
+        self._below.add(backend, *args, **options)
 
     def label(self, backend: Backend, labels: Labels) -> None:
         self._below.label(backend, labels)
@@ -46,8 +47,8 @@ class _Layer(Balancer[Backend]):
     def set_weight(self, backend: Backend, weight: SupportsFloat) -> None:
         self._below.set_weight(backend, weight)
 
-    def remove(self, backend: Backend, *, drain: bool = True) -> None:
-        self._below.remove(backend, drain=drain)
+    def remove(self, backend: Backend, **options: Any) -> None:
+        self._below.remove(backend, **options)
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self._below!r})"
@@ -235,13 +236,15 @@ class Trusted(_Layer[Backend]):
             self._judge(backend, refusal)
         follow(self, service_of(below), ())
 
-    def add(self, backend: Backend, weight: SupportsFloat = 1, *, labels: Labels | None = None) -> None:
+    def add(self, backend: Backend, *args: Any, labels: Labels | None = None, **options: Any) -> None:
         # A function in `require` may raise an exception, so check the labels before the backend is added.
         refusal = _refusal(self._require, self._labels(backend) if labels is None else labels)
+        if labels is not None and self._trusted_below:
+            options["labels"] = labels
         # This layer rejects the new backend until `_judge` has run. So no request can reach the backend
         # before its labels are checked.
         with self._changes:
-            self._below.add(backend, weight, labels=labels if self._trusted_below else None)
+            self._below.add(backend, *args, **options)
             self._judge(backend, refusal)
 
     def _verdicts(self) -> dict[Backend, str | None]:

@@ -329,7 +329,7 @@ class Hashed(Balancer[Backend]):
         with self._changes:
             # Change the ring first, so that a duplicate node or an unsupported weight is rejected before the backend
             # table changes. `pick` sees the new node only after `_place`, and by then the node is in the table.
-            self._ring.add_node(backend, weight)
+            self._ring._call_add_node(backend, weight)  # noqa: SLF001 - shared with rings
             try:
                 self._insert(backend, weight, False)
             except BaseException:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import dataclasses
 import functools
 import pickle
 import threading
@@ -364,3 +365,55 @@ def test_the_policies_with_weights_are_known() -> None:
     for policy in [*weighted, *others]:
         check_policy(policy)
         assert takes_weights(policy) == (policy in weighted)
+
+
+class Plain(balance.WeightedRoundRobin):
+    def add(self, backend):
+        super().add(backend, 3)
+
+    def remove(self, backend):
+        super().remove(backend, drain=False)
+
+
+@pytest.mark.parametrize("layer", [Healthy, lambda below: Trusted(below, require={}, labels=lambda _: {})])
+def test_a_layer_passes_on_only_the_arguments_that_it_got(layer, caplog) -> None:
+    with coterie.connect("memory:") as client, client.service("plain") as service:
+        service.register("127.0.0.1:1")
+        balancer = layer(Plain(service))
+        service.register("127.0.0.1:2")
+        service.unregister("127.0.0.1:1")
+        eventually(lambda: balancer.backends == ["127.0.0.1:2"])
+        assert balancer.pick() == "127.0.0.1:2"
+        assert balancer.stats().backends["127.0.0.1:2"].weight == 3
+        with pytest.raises(TypeError, match="drain"):
+            balancer.remove("127.0.0.1:2", drain=True)
+    assert not caplog.records
+
+
+@dataclasses.dataclass
+class Unhashable(RoundRobin):
+    servers: Any
+
+    def __post_init__(self):
+        super().__init__(self.servers)
+
+
+def test_a_dataclass_can_be_copied_and_follow_a_service() -> None:
+    balancer = Unhashable(["a"])
+    assert copy.copy(balancer).backends == pickle.loads(pickle.dumps(balancer)).backends == ["a"]
+    with coterie.connect("memory:") as client, client.service("unhashable") as service:
+        follower = Unhashable(service)
+        service.register("127.0.0.1:1")
+        eventually(lambda: follower.backends == ["127.0.0.1:1"])
+
+
+def test_hashed_follows_a_service_through_an_add_node_without_a_weight() -> None:
+    class Classic(coterie.ConsistentHash):
+        def add_node(self, node):
+            super().add_node(node)
+
+    with coterie.connect("memory:") as client, client.service("classic") as service:
+        balancer = Hashed(Classic(service))
+        balancer.add("127.0.0.1:1")
+        service.register("127.0.0.1:2")
+        eventually(lambda: balancer.ring.nodes == {"127.0.0.1:1", "127.0.0.1:2"})
