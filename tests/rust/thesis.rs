@@ -356,9 +356,9 @@ mod elections {
         assert_eq!(
             member.receive(2, RaftMessage::Vote { term: 2, granted: true }),
             [
-                "Persist Append [2/2 blank]",
-                "→2 Append term=2 previous=1/1 commit=0 beat=1@MS [2/2 blank]",
-                "→3 Append term=2 previous=1/1 commit=0 beat=1@MS [2/2 blank]",
+                "Persist Append [2/2 no-op]",
+                "→2 Append term=2 previous=1/1 commit=0 beat=1@MS [2/2 no-op]",
+                "→3 Append term=2 previous=1/1 commit=0 beat=1@MS [2/2 no-op]",
                 "Role Leader term=2 leader=1",
                 "⇒1 Stored term=2 last=2",
             ]
@@ -488,7 +488,7 @@ mod replication {
         let rejected = RaftMessage::Rejected { term: 4, previous: 4, hint: at(2, 4), joined: 0, beat: None };
         assert_eq!(
             leader.receive(2, rejected),
-            ["→2 Append term=4 previous=1/2 commit=0 [3/3 \"3/3\", 3/4 \"3/4\", 4/5 blank]"]
+            ["→2 Append term=4 previous=1/2 commit=0 [3/3 \"3/3\", 3/4 \"3/4\", 4/5 no-op]"]
         );
     }
 

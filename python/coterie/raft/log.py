@@ -56,14 +56,14 @@ class Run:
     first : int
         The index of its first entry.
     payload : tuple of bytes, Membership, or None
-        Commands, with one entry each; a membership, in one entry; or None for the blank entry of a new leader.
+        Commands, with one entry each; a membership, in one entry; or None for the no-op of a new leader.
 
     Examples
     --------
     >>> print(Run(term=2, first=5, payload=(b"x", b"y")))
     2/5..6 "x" "y"
     >>> print(Run(3, 7, None))
-    3/7 blank
+    3/7 no-op
     >>> len(Run(2, 5, (b"x", b"y")))
     2
     """

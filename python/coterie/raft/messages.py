@@ -1,7 +1,7 @@
 # Generated from src/core/raft/messages.rs by tests/rust/declarations.rs. Do not edit.
 """A message from one member of a Raft group to another, or to itself.
 
-Each message prints as one line, in the format used in traces and in ``tests/data/raft-scenarios``.
+Each message prints as one line. In Python, that line omits bookkeeping such as ``joined``.
 
 Examples
 --------

@@ -9,14 +9,13 @@ import math
 import threading
 from collections.abc import Callable, Hashable
 from contextvars import ContextVar
-from numbers import Real
 from types import FunctionType, MethodType
-from typing import Any
+from typing import Any, SupportsFloat
 
-from coterie._base.warning import warn_caller
 from coterie.balance import Balancer, Hashed, Lease, RoundRobin, WeightedRandom, WeightedRoundRobin
 from coterie.balance._balancer import layers
 from coterie.balance._policies import takes_weights
+from coterie.exceptions import ConfigError
 from coterie.textbook._group import Stoppable, require
 from coterie.textbook._lists import is_among, is_same_list, position_of
 
@@ -89,8 +88,6 @@ class Dispatcher:
         self._takes_key = any(isinstance(layer, Hashed) for layer in layers(balancer))
         self._has_plain_lease = getattr(type(balancer), "lease", None) is Balancer.lease
         self._weights = [] if self._needs_weights(balancer) else None
-        if self._weights is None:
-            _warn_of_unused_weights(balancer, nodes)
         if self.policy is RoundRobin and is_among(self.last, nodes):
             # Go on after the node whose turn it was.
             for _ in range(1 + position_of(self.last, nodes)):
@@ -99,49 +96,33 @@ class Dispatcher:
 
     def _needs_weights(self, balancer: Balancer[Any]) -> bool:
         """Return whether the policy takes weights, and has not chosen any itself."""
-        return takes_weights(self.policy) and _has_no_weights(balancer)
+        is_weighted = takes_weights(self.policy) or any(
+            isinstance(layer, WeightedRoundRobin | WeightedRandom) for layer in layers(balancer)
+        )
+        return is_weighted and all(backend.weight == 1 for backend in balancer.stats().backends.values())
 
     def _follow_weights(self, balancer: Balancer[Any]) -> None:
         weights: list[Any] = [getattr(node, "weight", 0) for node in self._nodes]
         if weights == self._weights:
             return
-        self._weights = weights
-        are_positive = list(map(_is_positive, weights))
-        are_usable = all(are_positive)
-        if any(are_positive) and not are_usable:
-            warn_caller(
-                f"the nodes share the requests equally, because their weights are {weights}: "
-                "give each node a positive weight"
+        if any(weights) and not all(map(_is_positive, weights)):
+            raise ConfigError(
+                f"no node was selected, because the policy cannot use the weights {weights}: "
+                "give each node a positive weight, or use policy=RoundRobin, which needs none"
             )
         served = set(balancer.backends)
         for backend, weight in zip(self._backends, weights, strict=True):
             if backend in served:
-                balancer.set_weight(backend, weight if are_usable else 1)
+                balancer.set_weight(backend, weight or 1)
+        self._weights = weights
 
 
 def _is_positive(weight: object) -> bool:
-    return isinstance(weight, Real) and 0 < float(weight) < math.inf
+    return isinstance(weight, SupportsFloat) and 0 < float(weight) < math.inf
 
 
-def _has_no_weights(balancer: Balancer[Any]) -> bool:
-    return all(backend.weight == 1 for backend in balancer.stats().backends.values())
-
-
-def _warn_of_unused_weights(balancer: object, nodes: list[Any]) -> None:
-    """Warn if a function has made a weighted balancer without weights, although the nodes have different ones."""
-    weights = [getattr(node, "weight", 0) for node in nodes]
-    if not (isinstance(balancer, Balancer) and all(map(_is_positive, weights)) and len(set(weights)) > 1):
-        return
-    is_weighted = any(isinstance(layer, WeightedRoundRobin | WeightedRandom) for layer in layers(balancer))
-    if is_weighted and _has_no_weights(balancer):
-        warn_caller(
-            "the nodes share the requests equally, because a function as `policy` gets no weights: "
-            "pass them yourself, as in WeightedRoundRobin({node: node.weight for node in nodes})"
-        )
-
-
-def dispatch(select_node: Callable[[], object], request: object) -> None:
-    """Let the selected node process a request. A balancer that has picked the node learns how the request ended."""
+def dispatch(select_node: Callable[[], object], request: object) -> Any:
+    """Return the selected node's answer to a request. A balancer that has picked the node learns how the request ended."""
     leases: list[Lease[Any]] = []
     try:
         token = _current.set((request, leases))
@@ -150,10 +131,7 @@ def dispatch(select_node: Callable[[], object], request: object) -> None:
         finally:
             _current.reset(token)
         process = require(node, "process_request", "process a request")
-        if takes(process, 1):
-            process(request)
-        else:
-            process()
+        answer = process(request) if takes(process, 1) else process()
     except BaseException:
         with contextlib.ExitStack() as stack:
             for lease in leases:
@@ -163,6 +141,7 @@ def dispatch(select_node: Callable[[], object], request: object) -> None:
         # Only a failed request pays for an `ExitStack`, which is slow.
         while leases:
             leases.pop().__exit__(None, None, None)
+        return answer
 
 
 def takes(method: Callable[..., object], count: int) -> bool:

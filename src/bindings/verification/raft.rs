@@ -113,12 +113,13 @@ impl PythonValue for InvalidChange {
     }
 }
 
-/// Return the one-line form of a Raft value, the same as in Rust. ``kind`` names the family of the value.
+/// Return the one-line form of a Raft value. ``kind`` names the family of the value.
 #[shielded]
 #[pyfunction]
 pub(crate) fn raft_line(kind: &str, value: &Bound<'_, PyAny>) -> PyResult<String> {
     Ok(match kind {
-        "message" => RaftMessage::read(value)?.to_string(),
+        "message" => RaftMessage::read(value)?.brief(),
+        "whole message" => RaftMessage::read(value)?.to_string(),
         "record" => RaftRecord::read(value)?.to_string(),
         "event" => RaftEvent::read(value)?.to_string(),
         "answer" => RaftAnswer::read(value)?.to_string(),

@@ -3,8 +3,8 @@
 use std::fmt::{Debug, Display, Formatter, Result};
 
 use super::{
-    CommandBatch, Entries, Heartbeat, Membership, Position, RaftRequest, Run, RunPayload, Snapshot,
-    SnapshotId,
+    CommandBatch, Entries, Heartbeat, Membership, Position, RaftMessage, RaftRequest, Run, RunPayload,
+    Snapshot, SnapshotId,
 };
 use crate::base::describe::Describe;
 use crate::base::line::{LineDisplay, LineValue, displayed};
@@ -22,6 +22,24 @@ macro_rules! display_as_debug {
 }
 
 display_as_debug!(Membership, Position, RaftRequest, SnapshotId);
+
+impl RaftMessage {
+    /// Returns the message's line without the bookkeeping that the Raft paper does not have.
+    #[must_use]
+    pub fn brief(mut self) -> String {
+        // A line omits these fields if they are 0 or `None`.
+        match &mut self {
+            Self::Append { matched, joined, beat, .. } => (*matched, *joined, *beat) = (0, 0, None),
+            Self::Rejected { joined, beat, .. } => (*joined, *beat) = (0, None),
+            Self::Appended { joined, .. } | Self::Install { joined, .. } | Self::Installed { joined, .. } => {
+                *joined = 0;
+            }
+            Self::HeartbeatResponse { term, .. } => return format!("HeartbeatResponse term={term}"),
+            _ => {}
+        }
+        self.to_string()
+    }
+}
 
 impl Display for Snapshot {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
@@ -66,7 +84,7 @@ fn write_run(run: &Run, f: &mut Formatter, commands: fn(&CommandBatch, &mut Form
         write!(f, "..{}", run.first.saturating_add(run.len() - 1))?;
     }
     match &run.payload {
-        RunPayload::Blank => f.write_str(" blank"),
+        RunPayload::Blank => f.write_str(" no-op"),
         RunPayload::Membership(membership) => write!(f, " {membership}"),
         RunPayload::Commands(batch) => commands(batch, f),
     }
@@ -102,7 +120,7 @@ mod tests {
     use super::*;
     use crate::base::id::NodeId;
     use crate::base::time::Instant;
-    use crate::raft::{HardState, RaftEvent, RaftMessage, RaftRecord, RaftRole};
+    use crate::raft::{HardState, RaftEvent, RaftRecord, RaftRole};
 
     #[test]
     fn a_line_omits_fields_with_default_values() {

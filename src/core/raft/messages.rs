@@ -36,7 +36,7 @@ pub struct Heartbeat {
 
 /// A message from one member of a Raft group to another, or to itself.
 ///
-/// Each message prints as one line, in the format used in traces and in `tests/data/raft-scenarios`.
+/// Each message prints as one line. In Python, that line omits bookkeeping such as `joined`.
 ///
 /// ```pycon
 /// >>> from coterie.raft import Position, messages

@@ -50,7 +50,7 @@ def test_a_cluster_of_one_leads_and_commits() -> None:
     assert protocol.Answer(2, answers.Committed(raft.Position(1, 4))) in done
     committed = [effect.event for effect in done if isinstance(effect, protocol.Notify)]
     assert events.Committed((raft.Run(1, 3, (b"x", b"y")),)) in committed
-    assert [str(run) for run in node.log] == ["0/1 {1}", "1/2 blank", '1/3..4 "x" "y"']
+    assert [str(run) for run in node.log] == ["0/1 {1}", "1/2 no-op", '1/3..4 "x" "y"']
 
 
 def test_a_follower_names_the_leader() -> None:

@@ -15,6 +15,7 @@ from typing import Any, get_args
 from coterie import protocol, raft
 from coterie.raft import answers, errors, events, messages, records, requests
 from coterie.raft.log import TimerName
+from support.cluster.internals import whole_line
 
 # Requests that no script makes have ids above this: those of the application, and the first membership.
 OWN = 1 << 32
@@ -203,7 +204,7 @@ class Letter:
     message: messages.Message
 
     def __str__(self) -> str:
-        return f"{self.sender}→{self.to} {self.message}"
+        return f"{self.sender}→{self.to} {whole_line(self.message)}"
 
 
 class Invariants:
@@ -360,7 +361,7 @@ class Cluster:
                     self.say(ALL, f"{name} {record}")
                     member.disk.queued.append(record)
                 case protocol.Promise(to, message):
-                    self.say(ALL, f"{name}⇒{to} {message}{' waits' if member.disk.held else ''}")
+                    self.say(ALL, f"{name}⇒{to} {whole_line(message)}{' waits' if member.disk.held else ''}")
                     member.disk.promises.append((to, message))
                 case protocol.Set(timer, at):
                     member.alarms[timer] = at
@@ -399,7 +400,7 @@ class Cluster:
         disk.written = []
         for to, message in promises:
             if held:
-                self.say(ALL, f"{name}⇒{to} {message}")
+                self.say(ALL, f"{name}⇒{to} {whole_line(message)}")
             if to == name:
                 self.give(name, lambda node, message=message: node.receive(self.now, name, message))
             else:

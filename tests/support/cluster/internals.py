@@ -8,6 +8,7 @@ import itertools
 import time
 from types import SimpleNamespace
 
+from coterie import _coterie
 from coterie._cluster.operations import archive, archive_reader
 from coterie._cluster.operations.archive_files import Location
 from coterie._cluster.recipes import followers_sync as followers
@@ -26,6 +27,14 @@ from coterie._cluster.recipes.pickling.pickles import copy_of, dumps, loads, sta
 from coterie._cluster.recipes.pickling.shapes import ShapeError
 
 __all__ = ["ShapeError", "copy_of", "dumps", "fingerprint_of", "loads", "state_digest"]
+
+# Raft
+
+
+def whole_line(message):
+    """Return a message as the scenarios write it, with the fields that `str` omits."""
+    return _coterie.raft_line("whole message", message)
+
 
 # Archives
 
