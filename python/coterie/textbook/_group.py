@@ -99,7 +99,7 @@ class FixedNodes:
 
     @property
     def nodes(self) -> list[Any]:
-        """The members, in order. Adding, removing or reordering them raises `ConfigError`."""
+        """The members, in order. Adding, removing or reordering them raises `TypeError`."""
         return WatchedList(self._lineup, lambda _, after: self._replace_nodes(after))
 
     @nodes.setter
@@ -110,7 +110,7 @@ class FixedNodes:
         replacements = [new for old, new in zip(self._lineup, nodes, strict=False) if new is not old]
         is_moved = len(without(replacements, self._lineup)) < len(replacements)
         if self._lineup and (is_moved or len(nodes) != len(self._lineup)):
-            raise ConfigError(f"`nodes` cannot change: {self._remedy()}. For a copy, use list(group.nodes)")
+            raise TypeError(f"`nodes` cannot change: {self._remedy()}. For a copy, use list(group.nodes)")
         self._lineup = nodes
 
     def _remedy(self) -> str:

@@ -13,7 +13,7 @@ from coterie._coterie import textbook_receive, textbook_write
 from coterie.textbook._by_hand import Exchange, noted
 from coterie.textbook._election import elect, is_settled
 from coterie.textbook._group import Stoppable, is_running, require
-from coterie.textbook._lists import Tally, is_among, without
+from coterie.textbook._lists import RequestTally, Tally, is_among, without
 from coterie.textbook._memory import Remembering
 from coterie.textbook._values import same, snapshot
 
@@ -73,7 +73,9 @@ class Node(Stoppable, Remembering):
     requests.
 
     `votes` and `requests` also serve as counters: they compare and compute with numbers by their length, and take
-    ``+= 1``. To keep a count for later, take ``int(node.requests)``. A subclass may override :meth:`process_request` without its argument.
+    ``+= 1``. `requests` is its count also for NumPy, in f-strings, and when it is compared with another node's;
+    ``list(node.requests)`` gives the requests. To keep a count for later, take ``int(node.requests)``.
+    A subclass may override :meth:`process_request` without its argument.
 
     Examples
     --------
@@ -98,7 +100,7 @@ class Node(Stoppable, Remembering):
         self.term = 0
         self.votes: Any = Tally()
         self.voted = False
-        self.requests: Any = Tally()
+        self.requests: Any = RequestTally()
         self.running = True
         # The values that this node can pass on without a write, oldest first. The last one has the current version.
         self._held: list[object] = [self.data]
@@ -327,9 +329,9 @@ class Node(Stoppable, Remembering):
         # The copy and the original may both write, and no two writes may have the same version.
         self._gossip_writer = _new_writer()
         self._held = list(state.get("_held", ()))
-        for name in ("votes", "requests"):
-            if type(state.get(name)) in (list, Tally):
-                setattr(self, name, Tally(state[name]))
+        for name, kind in (("votes", Tally), ("requests", RequestTally)):
+            if type(state.get(name)) in (list, kind):
+                setattr(self, name, kind(state[name]))
 
     def __repr__(self) -> str:
         return f"Node({self.id!r})"

@@ -8,7 +8,6 @@ from collections.abc import Iterable
 from typing import Any, Literal
 
 from coterie import balance
-from coterie._base.warning import warn_caller
 from coterie.balance._policies import check_policy
 from coterie.exceptions import ConfigError, UnavailableError
 from coterie.sim import Player
@@ -16,7 +15,7 @@ from coterie.textbook import _votes
 from coterie.textbook._by_hand import gossip_player
 from coterie.textbook._copies import Copies
 from coterie.textbook._election import check_threshold, elect, election_player
-from coterie.textbook._group import GivenList, call_if_defined, is_running, is_stopped, refuse_count
+from coterie.textbook._group import call_if_defined, is_running, is_stopped, refuse_count
 from coterie.textbook._lists import WatchedList, is_among, is_same_list, without
 from coterie.textbook._nodes import Node, exchange_lock, introduce, separate
 from coterie.textbook._playing import Playable, names_of
@@ -40,8 +39,8 @@ class DistributedSystem(Playable):
         The primary. By default it is the first node.
     policy : callable, default :class:`coterie.balance.RoundRobin`
         Returns the balancer that distributes the requests, given the list of nodes. It is called again when the nodes
-        have changed. A class that takes weights gets those of the nodes, if all are positive numbers. A function
-        must pass the weights itself.
+        have changed. A class that takes weights gets those of the nodes, which must be all positive or all 0. So
+        does a `WeightedRoundRobin` or `WeightedRandom` that a function returns without weights.
 
     Examples
     --------
@@ -87,7 +86,6 @@ class DistributedSystem(Playable):
     _wanted_primary: Any = None
     # The primary, if the program has put it among the backups, where it stays when it is replaced.
     _demoted: Any = None
-    _given_lists: tuple[tuple[GivenList, str], ...] = ()
     # The members at the last call. This list is replaced, and never changed.
     _last_members: list[Any] = []  # noqa: RUF012 - see above
     _counted: Iterable[_votes.CastVote] = ()
@@ -109,11 +107,6 @@ class DistributedSystem(Playable):
             members.insert(0, primary)
         self.nodes = list(map(_as_node, members))
         self._wanted_primary = next(iter(self.nodes), None) if primary is None else self._find(primary)
-        self._given_lists = tuple(
-            (GivenList(given), name)
-            for given, name in ((nodes, "nodes"), (backups, "backups"))
-            if isinstance(given, list)
-        )
         self._dispatcher = Dispatcher(policy)
         self._dispatcher.follow(self._current_nodes())
 
@@ -146,14 +139,6 @@ class DistributedSystem(Playable):
             self.nodes[:] = map(_as_node, self.nodes)
         self._last_members = list(self.nodes)
         return self._last_members
-
-    def _checked_nodes(self) -> list[Any]:
-        """Return the members for a protocol, and warn if the program has changed the wrong list."""
-        nodes = self._current_nodes()
-        for given, name in self._given_lists:
-            if given.has_changed():
-                given.check(nodes, list(filter(is_running, nodes)), f"change the system's `{name}` instead")
-        return nodes
 
     def _find(self, node: object) -> Any:
         """Return the member that is this node or has this name, or else a new node."""
@@ -214,19 +199,19 @@ class DistributedSystem(Playable):
 
     def start(self) -> None:
         """Start all nodes."""
-        for node in self._checked_nodes():
+        for node in self._current_nodes():
             node.start()
             if "_copies" in vars(self) and getattr(node, "data", True) is None:
                 self._copies.note_restart(node)
 
     def stop(self) -> None:
         """Stop all nodes."""
-        for node in self._checked_nodes():
+        for node in self._current_nodes():
             node.stop()
 
     def join(self) -> None:
         """Wait until all nodes have finished their calls."""
-        for node in self._checked_nodes():
+        for node in self._current_nodes():
             node.join()
 
     def run(self) -> Any:
@@ -245,7 +230,7 @@ class DistributedSystem(Playable):
         UnavailableError
             Fewer than a majority of the nodes are running, or have voted for one value.
         """
-        nodes = self._checked_nodes()
+        nodes = self._current_nodes()
         self._counted = _votes.collect(nodes, list(self._counted))
         return _votes.decide(nodes, self._counted)
 
@@ -278,7 +263,7 @@ class DistributedSystem(Playable):
         >>> system.elect(), system.nodes[0].term > 1
         (Node('c'), True)
         """
-        nodes = self._checked_nodes()
+        nodes = self._current_nodes()
         with exchange_lock:
             if threshold is not None:
                 check_threshold(nodes, threshold)
@@ -298,35 +283,30 @@ class DistributedSystem(Playable):
         ------
         NoBackendError
             All nodes are stopped.
+        ConfigError
+            The policy takes weights, and those of the nodes are neither all positive nor all 0.
         """
-        if self.policy is not self._dispatcher.policy:
-            self._follow_policy()
-        return self._dispatcher.select(self._checked_nodes())
-
-    def _follow_policy(self) -> None:
         policy = self.policy
         # A subclass may use the name `policy` for data of its own.
-        is_balancer = isinstance(policy, type) and issubclass(policy, balance.Balancer)
-        if is_balancer or type(self) is DistributedSystem:
+        if policy is not self._dispatcher.policy and (callable(policy) or type(self) is DistributedSystem):
             check_policy(policy)
             self._dispatcher = Dispatcher(policy, self._dispatcher.last)
-        elif callable(policy):
-            warn_caller(
-                "a subclass ignores a function in `policy`: pass it to super().__init__, or assign a class"
-            )
+        return self._dispatcher.select(self._current_nodes())
 
-    def process_request(self, request: object = None) -> None:
-        """Let the node that :meth:`select_node` returns process a request. A `Hashed` policy takes it as the key."""
-        select_node = self.select_node
-        if not takes(select_node, 0):
-            warn_caller(
-                f"{type(self).__name__}.select_node needs arguments, so the balancer selects the node instead"
+    def process_request(self, request: object = None) -> Any:
+        """Pass a request to the node that :meth:`select_node` returns, and return the node's answer.
+
+        A `Hashed` policy takes the request as the key.
+        """
+        if not takes(self.select_node, 0):
+            raise TypeError(
+                f"{type(self).__name__}.select_node needs arguments, but gets none: "
+                "override process_request, too, as in self.select_node(request).process_request(request)"
             )
-            select_node = functools.partial(DistributedSystem.select_node, self)
-        dispatch(select_node, request)
+        return dispatch(self.select_node, request)
 
     def _enter_view(self) -> Copies:
-        self._wanted_primary = self._copies.enter(self._checked_nodes(), self._wanted_primary)
+        self._wanted_primary = self._copies.enter(self._current_nodes(), self._wanted_primary)
         return self._copies
 
     @property
@@ -385,7 +365,7 @@ class DistributedSystem(Playable):
             The writes of :meth:`set_data`, the last values that the nodes have passed to each other, or an election
             among the nodes that are running now. By default the first of these that has something to show.
         """
-        nodes = self._checked_nodes()
+        nodes = self._current_nodes()
         if not nodes:
             raise ConfigError("there is nothing to play, because the system has no nodes")
         exchanges = [getattr(node, "_exchanges", ()) for node in nodes]
@@ -402,7 +382,7 @@ class DistributedSystem(Playable):
         return election_player(nodes)
 
     def __getstate__(self) -> dict[str, Any]:
-        state: dict[str, Any] = vars(self) | {"_given_lists": (), "_last_members": []}
+        state: dict[str, Any] = vars(self) | {"_last_members": []}
         state["_dispatcher"] = (self._dispatcher.policy, self._dispatcher.last)
         if "_copies" in state:
             state["_copies"] = self._copies.export()

@@ -7,8 +7,10 @@ import dataclasses
 import json
 import pickle
 import threading
+from decimal import Decimal
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 
 import coterie
@@ -82,16 +84,20 @@ def test_a_system_may_begin_empty():
     assert (served(system, 1), system.data) == ([1], "x")
 
 
-def test_a_change_of_the_list_that_was_passed_warns_once():
-    nodes = nodes_of(0, 0, 0)
-    system = DistributedSystem(nodes)
-    nodes.reverse()
-    nodes.pop().stop()
-    system.select_node()
-    nodes.append(Node(9))
-    with pytest.warns(RuntimeWarning, match=r"adding Node\(9\).*system's `nodes`"):
-        system.select_node()
-    assert served(system, 2) == [1, 2]
+@pytest.mark.filterwarnings("error")
+def test_the_list_that_was_passed_can_be_reused():
+    nodes = nodes_of(0, 0)
+    small = DistributedSystem(nodes)
+    nodes.append(Node(2))
+    assert (served(small, 3), served(DistributedSystem(nodes), 3)) == ([0, 1, 0], [0, 1, 2])
+
+
+@pytest.mark.parametrize("policy", [RoundRobin, LeastConnections])
+def test_a_request_returns_the_answer_of_its_node(policy):
+    asked = SimpleNamespace(process_request=str.upper)
+    unasked = SimpleNamespace(process_request=lambda: "pong")
+    assert DistributedSystem([asked], policy=policy).process_request("ping") == "PING"
+    assert DistributedSystem([unasked], policy=policy).process_request("ping") == "pong"
 
 
 def test_each_request_goes_through_select_node_and_is_reported_to_the_balancer():
@@ -130,21 +136,26 @@ def test_a_weighted_policy_follows_the_weights():
     assert sorted(served(system, 4)) == [0, 1, 1, 1]
 
 
-def test_weights_count_only_if_all_are_positive_numbers():
+def test_nodes_without_weights_share_equally():
     assert served(DistributedSystem(nodes_of(0, 0), policy=LeastConnections), 2) == [0, 1]
-    assert served(DistributedSystem(nodes_of("high", "low"), policy=WeightedRoundRobin), 2) == [0, 1]
-    with pytest.warns(RuntimeWarning, match="positive weight"):
-        assert served(DistributedSystem(nodes_of(0, 5), policy=WeightedRoundRobin), 2) == [0, 1]
+    assert served(DistributedSystem(nodes_of(0, 5)), 2) == [0, 1]
+
+
+@pytest.mark.parametrize("weights", [(0, 5), (-1, -2), ("high", "low"), (1, float("nan"))], ids=str)
+@pytest.mark.parametrize("policy", [WeightedRoundRobin, lambda nodes: Healthy(WeightedRoundRobin(nodes))])
+def test_unusable_weights_are_refused_until_they_are_corrected(policy, weights):
+    system = DistributedSystem(nodes_of(*weights), policy=policy)
+    for _ in range(2):
+        with pytest.raises(ConfigError, match="positive weight"):
+            system.process_request()
+    assert [node.requests for node in system.nodes] == [0, 0]
+    system.nodes[0].weight, system.nodes[1].weight = Decimal(3), 1
+    assert sorted(served(system, 4)) == [0, 0, 0, 1]
 
 
 def test_a_policy_keeps_weights_of_its_own():
     system = DistributedSystem(nodes_of(3, 1), policy=lambda nodes: WeightedRoundRobin(nodes, weights=[1, 3]))
     assert sorted(served(system, 4)) == [0, 1, 1, 1]
-
-
-def test_a_function_that_leaves_out_the_weights_gets_a_warning():
-    with pytest.warns(RuntimeWarning, match="gets no weights"):
-        DistributedSystem(nodes_of(3, 1), policy=lambda nodes: Healthy(WeightedRoundRobin(nodes)))
 
 
 def test_a_policy_that_hashes_takes_the_request_as_its_key():
@@ -163,19 +174,36 @@ def test_an_assigned_policy_takes_effect():
         system.select_node()
 
 
-def test_a_subclass_keeps_its_own_policy_and_a_select_node_with_arguments():
-    class Keyed(DistributedSystem):
-        policy = "by key"
+def test_the_policy_of_a_subclass_counts_if_it_is_callable():
+    class Labeled(DistributedSystem):
+        policy = "in turn"
 
+    system = Labeled(nodes_of(0, 0))
+    assert served(system, 2) == [0, 1]
+    system.policy = lambda nodes: RoundRobin(nodes[1:])
+    assert served(system, 2) == [1, 1]
+
+
+def test_a_select_node_with_arguments_is_not_bypassed():
+    class Keyed(DistributedSystem):
         def select_node(self, key):
             return self.nodes[key]
 
-    with pytest.warns(RuntimeWarning, match="needs arguments"):
-        assert served(Keyed(nodes_of(0, 0)), 2) == [0, 1]
-    system = Keyed(nodes_of(0))
-    system.policy = lambda nodes: RoundRobin(nodes[1:])
-    with pytest.warns(RuntimeWarning, match="ignores a function"):
-        DistributedSystem.select_node(system)
+    with pytest.raises(TypeError, match="override process_request"):
+        Keyed(nodes_of(0, 0)).process_request(1)
+
+
+@pytest.mark.parametrize("copy_of", [lambda it: it, copy.deepcopy], ids=["original", "copy"])
+def test_requests_are_numbers_for_numpy_and_in_f_strings(copy_of):
+    system = DistributedSystem(nodes_of(0, 0, 0))
+    for request in range(10, 15):
+        system.process_request(request)
+    counts = first, second, third = [node.requests for node in copy_of(system).nodes]
+    assert (np.array(counts).tolist(), np.array(counts, float).tolist()) == ([2, 2, 1], [2, 2, 1])
+    assert (np.sum(counts), np.argmin(counts), np.std(counts)) == (5, 2, np.std([2, 2, 1]))
+    assert (first == second, first != second, first == third, first != third) == (True, False, False, True)
+    assert f"{first} {first + third} {3 * third} {third:.1f}" == "2 3 3 1.0"
+    assert (list(range(first)), list(first), first == [10, 13]) == ([0, 1], [10, 13], True)
 
 
 def test_requests_and_votes_are_lists_and_counters():
