@@ -133,10 +133,10 @@ class Tally(_List):  # noqa: PLW1641 - it is not hashable, like any list
 
     # A sum of tallies and a product with a whole number are lists, but their length is the result for the counts.
     def __add__(self, other: Any) -> Any:
-        return len(self) + other if isinstance(other, Real) else Tally(super().__add__(other))
+        return len(self) + other if isinstance(other, Real) else type(self)(super().__add__(other))
 
     def __mul__(self, other: Any) -> Any:
-        return len(self) * other if isinstance(other, float | str | list) else Tally(super().__mul__(other))
+        return len(self) * other if isinstance(other, float | str | list) else type(self)(super().__mul__(other))
 
     __rmul__ = __mul__
 
@@ -152,11 +152,25 @@ class Tally(_List):  # noqa: PLW1641 - it is not hashable, like any list
     def __isub__(self, other: Any) -> Self:  # type: ignore[misc]  # `-` returns a number
         return self.__iadd__(-other)
 
-    def __int__(self) -> int:
+    def __index__(self) -> int:
         return len(self)
-
-    def __float__(self) -> float:
-        return float(len(self))
 
     def __format__(self, specification: str) -> str:
         return format(len(self), specification) if specification else str(self)
+
+
+class RequestTally(Tally):  # noqa: PLW1641 - as above
+    """A tally that is its count wherever a list would also do."""
+
+    __slots__ = ()
+
+    __eq__ = _by_length(operator.eq, "__eq__")
+    __ne__ = _by_length(operator.ne, "__ne__")
+
+    def __format__(self, specification: str) -> str:
+        return format(len(self), specification)
+
+    def __array__(self, dtype: Any = None, copy: bool | None = None) -> Any:
+        import numpy as np  # noqa: PLC0415 - optional, and only NumPy calls this
+
+        return np.array(len(self), dtype)
