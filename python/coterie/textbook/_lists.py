@@ -136,7 +136,9 @@ class Tally(_List):  # noqa: PLW1641 - it is not hashable, like any list
         return len(self) + other if isinstance(other, Real) else type(self)(super().__add__(other))
 
     def __mul__(self, other: Any) -> Any:
-        return len(self) * other if isinstance(other, float | str | list) else type(self)(super().__mul__(other))
+        return (
+            len(self) * other if isinstance(other, float | str | list) else type(self)(super().__mul__(other))
+        )
 
     __rmul__ = __mul__
 
@@ -171,6 +173,6 @@ class RequestTally(Tally):  # noqa: PLW1641 - as above
         return format(len(self), specification)
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> Any:
-        import numpy as np  # noqa: PLC0415 - optional, and only NumPy calls this
+        import numpy as np
 
         return np.array(len(self), dtype)

@@ -15,7 +15,7 @@ from coterie.textbook import _votes
 from coterie.textbook._by_hand import gossip_player
 from coterie.textbook._copies import Copies
 from coterie.textbook._election import check_threshold, elect, election_player
-from coterie.textbook._group import call_if_defined, is_running, is_stopped, refuse_count
+from coterie.textbook._group import call_if_defined, is_stopped, refuse_count
 from coterie.textbook._lists import WatchedList, is_among, is_same_list, without
 from coterie.textbook._nodes import Node, exchange_lock, introduce, separate
 from coterie.textbook._playing import Playable, names_of
