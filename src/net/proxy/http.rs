@@ -299,7 +299,9 @@ impl Conversation<'_> {
             self.alarm.restart();
             match self.fill(LARGE).await {
                 Ok(1..) => {}
-                Err(error) if error.kind() == io::ErrorKind::TimedOut => return Err(late_body()),
+                Err(error) if error.kind() == io::ErrorKind::TimedOut => {
+                    return Err(if matches!(body, Body::Chunked(_)) { late_chunks() } else { late_body() });
+                }
                 _ => return Err(Failure::gone()),
             }
         }
@@ -653,6 +655,13 @@ impl Conversation<'_> {
 
 fn malformed_body() -> Failure {
     Failure::new(400, "the body is malformed")
+}
+
+fn late_chunks() -> Failure {
+    Failure::new(
+        408,
+        "the proxy awaits the rest of the body; to stream it, turn off buffer_requests (--no-buffer-requests)",
+    )
 }
 
 fn late_body() -> Failure {

@@ -232,6 +232,15 @@ def test_the_statistics_and_metrics_show_a_backend_that_is_down(servers: list[st
                 assert re.search(rf'is_active\{{.*"{dead}".*\}} 0', page.read().decode())
 
 
+def test_a_client_that_awaits_a_response_in_a_chunked_body_learns_how_to_stream(wire: Wire) -> None:
+    host, port = wire.start(timeout=0.2).address.rsplit(":", 1)
+    with socket.create_connection((host, int(port)), timeout=10) as client:
+        client.sendall(b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhi\r\n")
+        response = rest(client)
+    assert response.startswith(b"HTTP/1.1 408")
+    assert b"--no-buffer-requests" in response
+
+
 def test_a_backend_is_shown_as_avoided_until_it_answers(wire: Wire) -> None:
     proxy = wire.start()
     client, backend = wire.ask()
