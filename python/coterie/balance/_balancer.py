@@ -9,7 +9,7 @@ import operator
 import warnings
 import weakref
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -473,7 +473,14 @@ class Balancer(_coterie.Balancer, Generic[Backend]):
         )
 
     def stats(self) -> Stats[Backend]:
-        """Return the counters and the state of each backend."""
+        """Return the counters and the state of each backend. One that a proxy keeps requests from is ``refused``."""
+        stats = self._own_stats()
+        for reference in proxies.valuerefs():
+            if (proxy := reference()) is not None:
+                mark_refused(stats.backends, proxy._refusals_for(self))  # noqa: SLF001 - the package's accessor
+        return stats
+
+    def _own_stats(self) -> Stats[Backend]:
         panicking, not_ejected = self._health()
         backends = {}
         for backend, weight, picks, failures, in_flight, latency, draining, refusal, warmth in self._states():
@@ -653,6 +660,18 @@ def _first_use(balancer: Balancer[Backend], name: str, /, *args: object, **optio
 
 
 at_fork(after_in_child=_leave_parent)
+
+
+#: The proxies of this process by `id`, because a subclass may be unhashable. They know which backends are down.
+proxies: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+
+
+def mark_refused(backends: dict[Backend, BackendStats], reasons: Mapping[Backend, str]) -> None:
+    """Give the backends in `reasons` the state ``refused``."""
+    for backend, reason in reasons.items():
+        if (stats := backends.get(backend)) and reason not in stats.reason:
+            both = "; ".join(filter(None, [reason, stats.reason]))
+            backends[backend] = replace(stats, state="refused", reason=both)
 
 
 def _state_of(refusal: str | None, warmth: float | None, *, is_draining: bool) -> _State:

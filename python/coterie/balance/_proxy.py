@@ -25,7 +25,8 @@ from coterie._base import fork_hooks  # noqa: F401 - see above
 from coterie._base.address import safe_repr, split_listener
 from coterie._base.exports import public
 from coterie._base.system.certificates import stored_authorities
-from coterie.balance._balancer import BackendStats, Balancer, service_of
+from coterie._base.types import overrides
+from coterie.balance._balancer import BackendStats, Balancer, mark_refused, proxies, service_of
 from coterie.balance._routes import (
     Backends,
     Ip,
@@ -362,6 +363,7 @@ class Proxy(_coterie.Proxy):
         self._checks = checks
         self._last = (0, 0, 0, 0, 0, 0)
         self._routed_upstreams = routed
+        proxies[id(self)] = self
 
     if not TYPE_CHECKING:  # type checkers would accept any argument and any attribute
 
@@ -519,6 +521,17 @@ class Proxy(_coterie.Proxy):
             time.sleep(0.01)
         self._end()
 
+    def _refusals_for(self, balancer: Balancer[str]) -> dict[str, str]:
+        """Return the backends that the routes of `balancer` keep requests from, with the reasons."""
+        routes = self._routed_upstreams.values()
+        own = {
+            (each.host, each.prefix)
+            for each in routes
+            if balancer is each.balancer or balancer is each.backups
+        }
+        rows = self._unavailable() if own else []
+        return {backend: reason for host, prefix, backend, reason in rows if (host, prefix) in own}
+
     def _is_busy(self, closing_since: float) -> bool:
         """Return whether a closing proxy has a request to wait for."""
         # Check for new connections first. In the other order, a request that begins between the checks would be missed.
@@ -546,16 +559,17 @@ def refuse_assignment(name: str) -> None:
 
 def backend_stats(proxy: Proxy) -> Iterator[tuple[str, dict[str, BackendStats]]]:
     """Yield the statistics of each balancer's backends, with a label such as ``/ws backups``. The default route is first."""
-    reasons = {(host, prefix, backend): reason for host, prefix, backend, reason in proxy._unavailable()}  # noqa: SLF001 - the package's accessor
+    reasons: dict[tuple[str, str], dict[str, str]] = {}
+    for host, prefix, backend, reason in proxy._unavailable():  # noqa: SLF001 - the package's accessor
+        reasons.setdefault((host, prefix), {})[backend] = reason
     routed = proxy._routed_upstreams  # noqa: SLF001 - the same
     for name in (None, *filter(None, routed)):
         route = routed[name]
         for balancer, kind in zip(route.balancers, ("", "backups"), strict=False):
-            backends = dict(balancer.stats().backends)
-            for backend, stats in backends.items():
-                if reason := reasons.get((route.host, route.prefix, backend)):
-                    both = "; ".join(filter(None, [reason, stats.reason]))
-                    backends[backend] = dataclasses.replace(stats, state="refused", reason=both)
+            # `Balancer.stats` would ask for all routes again, and mix those that share the balancer.
+            stats = balancer.stats() if overrides(type(balancer), "stats") else balancer._own_stats()  # noqa: SLF001 - the same
+            backends = dict(stats.backends)
+            mark_refused(backends, reasons.get((route.host, route.prefix), {}))
             yield " ".join(filter(None, [name, kind])), backends
 
 

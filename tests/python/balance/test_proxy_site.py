@@ -228,6 +228,8 @@ def test_the_statistics_and_metrics_show_a_backend_that_is_down(servers: list[st
             eventually(lambda: proxy.stats().backends[dead].reason.startswith("down"))
             eventually(lambda: proxy.stats().backends[servers[0]].state == "active")
             assert proxy.stats().backends[dead].state == "refused"
+            assert proxy.routes["/a"].stats().backends[dead].state == "refused"
+            assert proxy.balancer.stats().backends[servers[0]].state == "active"
             with metrics.serve("127.0.0.1:0", proxy) as server, urlopen(f"{server.url}/metrics") as page:
                 assert re.search(rf'is_active\{{.*"{dead}".*\}} 0', page.read().decode())
 
