@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections import Counter
 from typing import Any
 
-from coterie._base.warning import warn_caller
 from coterie.exceptions import ConfigError, UnavailableError
 from coterie.textbook._group import is_running, require
 from coterie.textbook._lists import Placeholder, Tally
@@ -58,32 +59,40 @@ def _votes_of(nodes: list[Any], earlier: list[CastVote]) -> list[CastVote]:
 
 
 def decide(nodes: list[Any], cast: list[CastVote]) -> object:
-    """Return the earliest of the values with the most votes, and send the votes to the running nodes."""
+    """Return the value for which a majority of the nodes has voted, and send the votes to the running nodes."""
     votes = [vote for _, vote in cast]
     own_votes = {id(node): [vote] for node, vote in cast}
     winner, count = _count(votes)
+    if 2 * count <= len(nodes):
+        raise UnavailableError(
+            f"nothing was decided: no value has more votes than {count} of {len(nodes)} nodes, which is no majority; "
+            "more nodes must vote for equal values"
+        )
     for node in filter(is_running, nodes):
         if isinstance(getattr(node, "votes", None), list):
             node.votes = Tally(snapshot([*own_votes.get(id(node), ()), *votes]))
-    if 2 * count <= len(nodes):
-        warn_caller(
-            f"{winner!r} wins with the votes of {count} of {len(nodes)} nodes, which is no majority: "
-            "more votes, or another order of the nodes, may decide otherwise"
-        )
     return snapshot(winner)
 
 
 def _count(votes: list[object]) -> tuple[object, int]:
-    """Return the winner and its number of votes. Votes count together if they print alike, or are the same value."""
+    """Return the value with the most votes, and their number."""
     groups: list[list[object]] = []
-    by_text: dict[str, list[object]] = {}
     for vote in votes:
-        # Votes need not be hashable, so each new text is compared with the values so far.
-        group = by_text.get(repr(vote)) or next((group for group in groups if same(group[0], vote)), None)
+        # Votes need not be hashable, so each is compared with the values so far.
+        group = next((group for group in groups if _is_equal(group[0], vote)), None)
         if group is None:
-            group = []
-            groups.append(group)
-        by_text[repr(vote)] = group
-        group.append(vote)
+            groups.append([vote])
+        else:
+            group.append(vote)
     largest = max(groups, key=len)
-    return largest[0], len(largest)
+    types = Counter(map(type, largest))
+    return max(largest, key=lambda vote: types[type(vote)]), len(largest)
+
+
+def _is_equal(one: object, other: object) -> bool:
+    """Return whether two votes are equal, even if their types differ, as those of 1 and 1.0 do."""
+    if type(one) is not type(other):
+        with contextlib.suppress(TypeError, ValueError):  # the comparison has no truth value
+            is_equal = one == other
+            return not getattr(is_equal, "shape", ()) and bool(is_equal)
+    return same(one, other)

@@ -400,8 +400,8 @@ def test_nodes_that_have_not_voted_vote_for_1(capsys: pytest.CaptureFixture[str]
 def test_only_votes_count_once_a_node_has_voted() -> None:
     system = DistributedSystem([textbook.Node(id) for id in range(5)])
     system.nodes[3].vote("green")
-    with pytest.warns(RuntimeWarning, match="1 of 5 nodes, which is no majority"):
-        assert system.run() == "green"
+    with pytest.raises(UnavailableError, match="1 of 5 nodes, which is no majority"):
+        system.run()
     assert [node.voted for node in system.nodes] == [False, False, False, True, False]
 
 

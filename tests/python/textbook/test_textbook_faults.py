@@ -161,7 +161,7 @@ def test_a_crash_does_not_change_a_decision() -> None:
 def test_a_late_vote_counts_as_it_was_cast() -> None:
     system = DistributedSystem(nodes_of(3))
     system.nodes[0].vote("blue")
-    with pytest.warns(RuntimeWarning, match="no majority"):
+    with pytest.raises(UnavailableError, match="no majority"):
         system.run()
     system.nodes[1].vote("green")
     system.nodes[2].vote("green")
