@@ -20,7 +20,7 @@ from coterie.textbook._lists import WatchedList, is_among, is_same_list, without
 from coterie.textbook._nodes import Node, exchange_lock, introduce, separate
 from coterie.textbook._playing import Playable, names_of
 from coterie.textbook._requests import Dispatcher, Policy, dispatch, takes
-from coterie.textbook._values import snapshot
+from coterie.textbook._values import keep_identity, snapshot
 
 __all__ = ["DistributedSystem"]
 
@@ -138,6 +138,7 @@ class DistributedSystem(Playable):
         if any(isinstance(node, str | int) for node in self.nodes):
             self.nodes[:] = map(_as_node, self.nodes)
         self._last_members = list(self.nodes)
+        keep_identity(self._last_members)
         return self._last_members
 
     def _find(self, node: object) -> Any:

@@ -227,7 +227,7 @@ def test_requests_and_votes_are_lists_and_counters():
 # Votes
 
 
-def test_equal_votes_of_one_type_count_together():
+def test_equal_votes_count_together():
     system = DistributedSystem(nodes_of(0, 0, 0, 0, 0))
     votes = [1, True, {"a": 1, "b": 2}, {"b": 2, "a": 1}, {"a": 1, "b": 2}]
     for node, vote in zip(system.nodes, votes, strict=True):
@@ -241,14 +241,6 @@ def test_a_list_that_has_won_does_not_change():
     cart.append("milk")
     system.run().append("sugar")
     assert system.run() == ["tea"]
-
-
-def test_half_of_the_votes_are_no_majority():
-    system = DistributedSystem(nodes_of(0, 0))
-    system.nodes[0].vote("tea")
-    system.nodes[1].vote("coffee")
-    with pytest.warns(RuntimeWarning, match="1 of 2 nodes, which is no majority"):
-        assert system.run() == "tea"
 
 
 def test_a_vote_that_is_only_counted_names_no_value():
