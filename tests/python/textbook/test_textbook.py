@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import coterie
-from coterie import ConfigError, UnavailableError, textbook
+from coterie import ConfigError, UnavailableError, UnknownOutcomeError, textbook
 from coterie.textbook import DistributedSystem
 from support.waiting import TIMEOUT
 
@@ -200,7 +200,7 @@ def test_paxos_lists_no_decision_without_a_majority_and_no_proposal_of_a_crashed
     paxos.crash("a")
     paxos.crash("b")
     for node in "ac":
-        with pytest.raises(UnavailableError):
+        with pytest.raises(UnknownOutcomeError if node == "c" else UnavailableError):
             paxos.propose(f"of {node}", node=node)
     assert (paxos.proposals, paxos.accepted_values) == ([(1, "of c")], [])
 
@@ -227,7 +227,7 @@ def test_a_minority_may_crash_and_a_majority_may_not() -> None:
     paxos = textbook.Paxos("abcde")
     for name in "abc":
         paxos.crash(name)
-    with pytest.raises(UnavailableError, match="majority"):
+    with pytest.raises(UnknownOutcomeError, match="majority"):
         paxos.propose("blue", node="e")
 
 
