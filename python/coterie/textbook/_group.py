@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any, NoReturn, Protocol, Self, TypeVar
 
-from coterie._base.warning import warn_caller
 from coterie.exceptions import ConfigError, UnknownNodeError
-from coterie.textbook._lists import WatchedList, is_same_list, without
+from coterie.textbook._lists import WatchedList, without
 
 _T = TypeVar("_T")
 
@@ -89,40 +88,14 @@ class _Members(Protocol):
     def restart(self, member: int, /) -> None: ...
 
 
-class GivenList:
-    """The list from which a group was made. The group has a copy, so a later change of the list gets a warning."""
-
-    def __init__(self, nodes: object) -> None:
-        self._list: list[Any] = nodes if isinstance(nodes, list) else []
-        self._seen = list(self._list)
-
-    def has_changed(self) -> bool:
-        """Return whether the list has changed since the last check."""
-        return not is_same_list(self._list, self._seen)
-
-    def check(self, members: list[Any], active: list[Any], remedy: str) -> None:
-        """Warn if the list has gained a node that is no member, or has lost one that is still active."""
-        if not self.has_changed():
-            return
-        gained = without(self._list, [*self._seen, *members])
-        missing = without(self._seen, self._list)
-        lost = without(missing, without(missing, active))
-        self._seen = list(self._list)
-        if gained or lost:
-            change = f"adding {gained[0]!r} to" if gained else f"removing {lost[0]!r} from"
-            warn_caller(f"{change} the list that you passed has no effect, because it was copied: {remedy}")
-
-
 class FixedNodes:
     """Has a fixed number of nodes, in a fixed order. Only the object at a position can be replaced."""
 
     _lineup: Sequence[Any] = ()
-    _given = GivenList(None)
 
     def __init__(self, nodes: Iterable[object], kind: str = "node") -> None:
         refuse_count(nodes)
         self._lineup = listed(nodes, kind)
-        self._given = GivenList(nodes)
 
     @property
     def nodes(self) -> list[Any]:
@@ -142,12 +115,6 @@ class FixedNodes:
 
     def _remedy(self) -> str:
         return f"the members of a {type(self).__name__} are fixed, so create another one"
-
-    def _check_given_list(self, active: Iterable[int]) -> None:
-        self._given.check(list(self._lineup), [self._lineup[index] for index in active], self._remedy())
-
-    def __getstate__(self) -> dict[str, Any]:
-        return {name: value for name, value in vars(self).items() if name != "_given"}
 
 
 class Uncopyable:
@@ -216,6 +183,4 @@ class Group(FixedNodes):
     def _running(self) -> list[int]:
         """Return the indexes of the nodes that have not crashed."""
         self._follow_nodes()
-        running = [index for index in range(len(self._lineup)) if index not in self._crashed]
-        self._check_given_list(running)
-        return running
+        return [index for index in range(len(self._lineup)) if index not in self._crashed]

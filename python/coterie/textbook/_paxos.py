@@ -234,7 +234,7 @@ class Paxos(Group, Playable):
         return replay(self._members, PaxosNarrator(names_of(self._lineup), show))
 
     def __getstate__(self) -> dict[str, Any]:
-        return super().__getstate__() | {"_members": None}
+        return vars(self) | {"_members": None}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)

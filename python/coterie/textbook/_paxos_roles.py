@@ -301,7 +301,6 @@ class PaxosAcceptor(FixedNodes):
         if not values:
             raise UnavailableError("no value was chosen: no running node has proposed one")
         running = [position for position, node in enumerate(self._lineup) if not is_stopped(node)]
-        self._check_given_list(running)
         if not running:
             raise UnavailableError("no value was chosen: all acceptors are stopped")
         # Assign the values to the members in rotation, because there may be more values than members.

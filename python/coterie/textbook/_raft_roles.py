@@ -64,10 +64,12 @@ class RaftLeader(_Role):
         The entry before the new ones. A follower that lacks this entry rejects the new ones.
     ``commit=2``
         All entries up to index 2 are committed.
-    ``[1/2 blank, 1/3 "x = 1"]``
-        The new entries. Each leader starts its term with a blank entry.
-    ``beat=1@0.26ms``
-        The first heartbeat, and the time at which it was sent.
+    ``[1/2 no-op, 1/3 "x = 1"]``
+        The new entries. Each leader starts its term with a no-op.
+    ``matched=3``
+        The follower has stored the leader's log up to index 3.
+    ``hint=1/2``
+        The last entry of a rejecting follower that may match the leader's log.
 
     Examples
     --------

@@ -500,9 +500,6 @@ def test_a_node_of_a_fixed_group_can_be_replaced_but_none_added():
     cluster.nodes[0] = replacement = Follower("new")
     cluster.append("x")
     assert (replacement.log, nodes[0].log) == (["x"], [])
-    nodes.append(Follower("d"))
-    with pytest.warns(RuntimeWarning, match="the list that you passed"):
-        cluster.append("y")
     replacement.role = "observer"
     with pytest.raises(ConfigError, match="voters of a Raft are fixed"):
         cluster.append("z")
