@@ -287,7 +287,7 @@ class DistributedSystem(Playable):
         ConfigError
             The policy takes weights, and those of the nodes are neither all positive nor all 0.
         """
-        policy = self.policy
+        policy: Any = self.policy
         # A subclass may use the name `policy` for data of its own.
         if policy is not self._dispatcher.policy and (callable(policy) or type(self) is DistributedSystem):
             check_policy(policy)
