@@ -67,6 +67,7 @@ mod machine;
 mod messages;
 mod order;
 mod quota;
+mod rate;
 mod replicated;
 mod roles;
 mod snapshot;
@@ -110,6 +111,7 @@ pub use messages::{
     RangeQuery, ReadAt, Sort, SortDirection, StoreAnswer, StoreCommand, StoreOperation, StoreQuery,
     StoreRefusal, StoreStatus, WatchQuery, WatchToken, WorkOffer, lock_key,
 };
+pub use rate::{RateDecision, RateError, RateLimit, RateState};
 pub use roles::{ROLES_KEY, Right};
 pub use snapshot::PinnedSnapshot;
 
