@@ -35,6 +35,7 @@ from joblib.parallel import (  # type: ignore[import-untyped]
     register_parallel_backend,
 )
 
+from coterie._base.durations import in_seconds
 from coterie._base.system import refuse_on_windows
 from coterie._base.warning import warn_caller
 from coterie._distributed import choice
@@ -491,7 +492,7 @@ def _wants_fork(given: Mapping[str, Any]) -> bool:
 
 def _idle_timeout(given: Mapping[str, Any]) -> float:
     """Return the seconds after which idle workers exit."""
-    seconds = given.get("idle_worker_timeout")
+    seconds = in_seconds(given.get("idle_worker_timeout"))
     if seconds is None:
         return _IDLE_TIMEOUT
     if not isinstance(seconds, numbers.Real) or not float(seconds) >= 0:

@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import CancelledError
 from concurrent.futures.process import BrokenProcessPool, ProcessPoolExecutor
 from concurrent.futures.thread import BrokenThreadPool, ThreadPoolExecutor
+from datetime import timedelta
 from multiprocessing import TimeoutError as PoolTimeoutError
 from multiprocessing.context import BaseContext
 from types import SimpleNamespace
@@ -26,6 +27,7 @@ from typing import Any, Literal, ParamSpec, TypeVar
 
 from coterie._base.borrowed import stdlib
 from coterie._base.borrowed.stdlib import MaybeEncodingError, RemoteTraceback
+from coterie._base.durations import in_seconds
 from coterie._base.system import at_fork, workers
 from coterie._coterie import PoolJob
 from coterie._pool import cpus, stats as statistics
@@ -99,8 +101,10 @@ class Future(concurrent.futures.Future[R]):
         self._calls: _ExecutorCalls | None = None
         self._index = -1
 
-    def result(self, timeout: float | None = None) -> R:
+    def result(self, timeout: float | timedelta | None = None) -> R:
         """Return the call's value, or raise its exception; raise `TimeoutError` after `timeout` seconds."""
+        if timeout is not None:
+            timeout = in_seconds(timeout)
         try:
             calls = self._calls
             if calls is not None and (timeout is None or timeout > _DIRECT_WAIT):
@@ -117,6 +121,10 @@ class Future(concurrent.futures.Future[R]):
             # Break a reference cycle: the exception's traceback refers to this frame, and the future refers to the
             # exception.
             del self
+
+    def exception(self, timeout: float | timedelta | None = None) -> BaseException | None:
+        """Return the call's exception, or None; raise `TimeoutError` after `timeout` seconds."""
+        return super().exception(in_seconds(timeout))
 
     def _accept(self, value: R) -> bool:
         """Finish the future in the thread that waits for it, unless it has callbacks or other waiters.
@@ -414,7 +422,7 @@ class Executor(ProcessPoolExecutor):
         thread_name_prefix: str = "",
         backend: Literal["process", "thread"] = "process",
         retries: int = 0,
-        task_timeout: float | None = None,
+        task_timeout: float | timedelta | None = None,
         memory_limit: int | str | None = None,
         seed: int | None = None,
         progress: bool | Watcher | None = None,
@@ -427,6 +435,7 @@ class Executor(ProcessPoolExecutor):
         whole_chunks: bool = False,
         settings: bool | Iterable[str] = True,
     ) -> None:
+        task_timeout = in_seconds(task_timeout)
         # Save the arguments for `_check`. If the executor is first used in a forked process, it is recreated there.
         self._settings = dict(locals())
         del self._settings["self"]
@@ -509,7 +518,7 @@ class Executor(ProcessPoolExecutor):
         self,
         fn: Callable[..., R],
         *iterables: Iterable[object],
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
         chunksize: int = 1,
         buffersize: int | None = None,
     ) -> Iterator[R]:
@@ -521,7 +530,7 @@ class Executor(ProcessPoolExecutor):
             The function; it takes as many arguments as there are iterables.
         *iterables : iterable
             The input. It is consumed at once, unless `buffersize` is given.
-        timeout : float, optional
+        timeout : float or timedelta, optional
             Seconds from now within which all results must have arrived; after that the iterator raises
             `TimeoutError`.
         chunksize : int
@@ -544,7 +553,7 @@ class Executor(ProcessPoolExecutor):
         if buffersize is not None and buffersize < 1:
             raise ValueError("buffersize must be None or > 0")
         calls = self._check()
-        deadline = None if timeout is None else time.monotonic() + timeout
+        deadline = None if timeout is None else time.monotonic() + in_seconds(timeout)
         # Subclasses and tqdm may replace `submit` to count calls. In that case, pass every item through `submit`.
         if getattr(self.submit, "__func__", None) is not Executor.submit:
             futures = (self.submit(fn, *call) for call in zip(*iterables))  # noqa: B905 - as `map` does

@@ -10,8 +10,10 @@ import threading
 import time
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Sized
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
+from coterie._base.durations import in_seconds
 from coterie._pool.functions import ONE, CallStyle, Function
 from coterie._pool.progress import bar as new_bar
 from coterie._pool.read_ahead import WINDOW_MAX, ReadAhead
@@ -339,7 +341,7 @@ class IMapIterator(multiprocessing.pool.IMapIterator, Generic[R]):  # type: igno
         self._feed = feed
         self._ready = feed.ready
 
-    def next(self, timeout: float | None = None) -> R:
+    def next(self, timeout: float | timedelta | None = None) -> R:
         """Return the next result, or raise its exception, waiting at most `timeout` seconds.
 
         Ctrl-C during the wait ends the whole map and interrupts its running tasks, unless the workers ignore it.
@@ -358,15 +360,15 @@ class IMapIterator(multiprocessing.pool.IMapIterator, Generic[R]):  # type: igno
 
     if TYPE_CHECKING:  # with `__next__ = next`, pyright would lose the type of the results
 
-        def __next__(self, timeout: float | None = None) -> R: ...
+        def __next__(self, timeout: float | timedelta | None = None) -> R: ...
 
     else:
         __next__ = next  # noqa: A003 - this is the method `next`, not the builtin
 
-    def _wait(self, timeout: float | None) -> None:
+    def _wait(self, timeout: float | timedelta | None) -> None:
         """Wait until a result is ready, or raise the exception that says why none is."""
         feed = self._feed
-        end = None if timeout is None else time.monotonic() + timeout
+        end = None if timeout is None else time.monotonic() + in_seconds(timeout)
         with feed.reading:
             try:
                 while not self._ready and (runtime := feed.runtime) is not None:

@@ -6,10 +6,12 @@ import multiprocessing.pool
 import os
 import warnings
 from collections.abc import Callable, Iterable, Mapping
+from datetime import timedelta
 from multiprocessing.context import BaseContext
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
 from coterie._base.borrowed.stdlib import CLOSE, INIT, RUN, TERMINATE
+from coterie._base.durations import in_seconds
 from coterie._pool import forks, progress as bars
 from coterie._pool.functions import ONE, STAR, loads
 from coterie._pool.options import (
@@ -66,7 +68,7 @@ class Pool(multiprocessing.pool.Pool):
         Whether workers are processes, or threads of this process.
     retries : int, default 0
         How many times an item is retried after the worker that ran it died.
-    task_timeout : float, optional
+    task_timeout : float or timedelta, optional
         Seconds that an item may run. After that its worker is killed and replaced, and the item fails with
         `TaskTimeoutError`. Not available for threads.
     seed : int, optional
@@ -192,7 +194,7 @@ class Pool(multiprocessing.pool.Pool):
         *,
         backend: Literal["process", "thread"] = "process",
         retries: int = 0,
-        task_timeout: float | None = None,
+        task_timeout: float | timedelta | None = None,
         memory_limit: int | str | None = None,
         seed: int | None = None,
         progress: bool | bars.Watcher | None = None,
@@ -213,7 +215,7 @@ class Pool(multiprocessing.pool.Pool):
             context=context,
             backend=backend,
             retries=retries,
-            task_timeout=task_timeout,
+            task_timeout=in_seconds(task_timeout),
             memory_limit=parse_memory_limit(memory_limit),
             seed=seed,
             progress=progress,

@@ -9,8 +9,10 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sized
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast
 
+from coterie._base.durations import in_seconds
 from coterie._base.system.workers import wait_in_slices
 from coterie._coterie import PoolFunction
 from coterie._pool.chunks import Chunks
@@ -88,14 +90,16 @@ class AsyncResult(multiprocessing.pool.AsyncResult, Generic[R]):  # type: ignore
             raise ValueError(f"{self!r} not ready")
         return self._success
 
-    def wait(self, timeout: float | None = None) -> None:
+    def wait(self, timeout: float | timedelta | None = None) -> None:
         """Wait until the result has arrived, at most `timeout` seconds."""
+        if timeout is not None:
+            timeout = in_seconds(timeout)
         if self._callback_done is not None:
             wait_in_slices(self._callback_done.wait, timeout)
         elif self._runtime is not None:
             self._arrive(timeout)
 
-    def get(self, timeout: float | None = None) -> R:
+    def get(self, timeout: float | timedelta | None = None) -> R:
         """Return the result, or raise the call's exception.
 
         Raises

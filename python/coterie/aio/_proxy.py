@@ -8,10 +8,12 @@ import functools
 import inspect
 import time
 from collections.abc import Generator, Iterable, Mapping
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Self, SupportsFloat
 
 from coterie import balance
 from coterie._base.awaitables import POLL_INTERVAL, in_thread
+from coterie._base.durations import in_seconds
 from coterie._base.exports import public
 from coterie.balance._proxy import refuse_assignment
 from coterie.balance._routes import Backends
@@ -121,11 +123,12 @@ class Proxy:
         """Wait until another task has closed the proxy."""
         await self._closed.wait()
 
-    async def close(self, timeout: float = 30.0) -> None:  # noqa: ASYNC109 - the timeout only ends the wait for requests, and raises no error
+    async def close(self, timeout: float | timedelta = 30.0) -> None:  # noqa: ASYNC109 - the timeout only ends the wait for requests, and raises no error
         """Stop accepting connections, wait until all requests have finished, and shut down.
 
         After `timeout` seconds, or when the task is canceled, the connections of the remaining requests are closed.
         """
+        timeout = in_seconds(timeout)
         began = time.monotonic()
         async with self._starting:
             proxy = self._running

@@ -10,6 +10,7 @@ import warnings
 import weakref
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
+from datetime import timedelta
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -25,6 +26,7 @@ from typing import (
 
 from coterie import _coterie
 from coterie._base.address import safe_repr
+from coterie._base.durations import in_seconds
 from coterie._base.system import at_fork
 from coterie._base.types import Key, Weights, checked_weight, overrides, weighed
 from coterie.balance._display import balancer_html
@@ -355,7 +357,7 @@ class Balancer(_coterie.Balancer, Generic[Backend]):
         key: Key | None = None,
         *,
         exclude: Iterable[Backend] | None = None,
-        timeout: float | None = 3600.0,
+        timeout: float | timedelta | None = 3600.0,
     ) -> Lease[Backend]:
         """Pick a backend for a ``with`` block, and report the block's duration and outcome at its end.
 
@@ -382,6 +384,7 @@ class Balancer(_coterie.Balancer, Generic[Backend]):
             No backend can take the request. The counters are unchanged.
         """
         if timeout is not None:
+            timeout = in_seconds(timeout)
             check_positive(timeout=timeout)
         if overridden_methods(self):
             return _SubclassLease(self, key, exclude, timeout)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
+from datetime import timedelta
 from math import inf
 from typing import Any, SupportsFloat
 
 from coterie._base.address import safe_repr
+from coterie._base.durations import in_seconds
 from coterie._base.types import Key
 from coterie.balance._balancer import (
     Backend,
@@ -82,14 +84,14 @@ class Healthy(_Layer[Backend]):
         Number of failures in a row that eject a backend; 0 turns this rule off.
     success_rate_min : float, default 0.5
         A backend is ejected if its success rate within the window is below this value; 0 turns this rule off.
-    window : float, default 30.0
+    window : float or timedelta, default 30.0
         Length in seconds of the sliding window over which the success rate is measured.
     window_requests_min : int, default 20
         Minimum number of requests in the window for the success rate to apply.
-    ejection_time : float, default 10.0
+    ejection_time : float or timedelta, default 10.0
         Length of a first ejection in seconds. If the backend fails again soon after its return, the next
         ejections last twice, three times … as long.
-    ejection_time_max : float, default 300.0
+    ejection_time_max : float or timedelta, default 300.0
         Maximum length of an ejection in seconds.
     ejected_max : float, default 1.0
         Maximum share of backends that may be ejected at once. Ejecting a single backend is always allowed. Backends
@@ -100,7 +102,7 @@ class Healthy(_Layer[Backend]):
         Ejected backends are better than none, and when most backends fail, the cause is usually elsewhere. A panic is
         shown as ``stats().panicking`` and logged. With 0 the layer never panics, and a pick without healthy backends
         raises :class:`~coterie.NoBackendError`.
-    slow_start : float, default 0.0
+    slow_start : float or timedelta, default 0.0
         Seconds over which a backend that returned, or was added later, warms up to its full share of
         requests. Works with every policy.
     seed : int, optional
@@ -136,18 +138,23 @@ class Healthy(_Layer[Backend]):
         *,
         consecutive_failures: int = 5,
         success_rate_min: float = 0.5,
-        window: float = 30.0,
+        window: float | timedelta = 30.0,
         window_requests_min: int = 20,
-        ejection_time: float = 10.0,
-        ejection_time_max: float = 300.0,
+        ejection_time: float | timedelta = 10.0,
+        ejection_time_max: float | timedelta = 300.0,
         ejected_max: float = 1.0,
         panic_threshold: float = 0.5,
-        slow_start: float = 0.0,
+        slow_start: float | timedelta = 0.0,
         seed: int | None = None,
         clock: Clock | None = None,
     ) -> None:
         _check_below(self, below)
-        spans = {"window": window, "ejection_time": ejection_time, "ejection_time_max": ejection_time_max}
+        spans = {
+            "window": in_seconds(window),
+            "ejection_time": in_seconds(ejection_time),
+            "ejection_time_max": in_seconds(ejection_time_max),
+        }
+        slow_start = in_seconds(slow_start)
         shares = {
             "success_rate_min": success_rate_min,
             "ejected_max": ejected_max,

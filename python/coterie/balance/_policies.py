@@ -5,10 +5,12 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Iterable
+from datetime import timedelta
 from typing import TYPE_CHECKING, SupportsFloat
 
 from coterie import _coterie
 from coterie._base.address import safe_repr
+from coterie._base.durations import in_seconds
 from coterie._base.types import Weights, overrides
 from coterie.balance._balancer import Backend, Balancer, Clock, Labels, check_positive, checked_seed, follow
 from coterie.balance._layers import Healthy, Trusted
@@ -223,9 +225,9 @@ class PeakEwma(Balancer[Backend]):
     ----------
     backends, weights, seed, clock
         As in :class:`Balancer`.
-    decay : float, default 10.0
+    decay : float or timedelta, default 10.0
         Seconds after which the weight of an observation has decayed to 1/e; at least a microsecond.
-    penalty : float, default 1.0
+    penalty : float or timedelta, default 1.0
         Minimum latency of a failed request in seconds, so that a backend that fails fast does not look fast.
 
     References
@@ -249,11 +251,13 @@ class PeakEwma(Balancer[Backend]):
         backends: Iterable[Backend] = (),
         *,
         weights: Weights[Backend] | None = None,
-        decay: float = 10.0,
-        penalty: float = 1.0,
+        decay: float | timedelta = 10.0,
+        penalty: float | timedelta = 1.0,
         seed: int | None = None,
         clock: Clock | None = None,
     ) -> None:
+        decay = in_seconds(decay)
+        penalty = in_seconds(penalty)
         check_positive(decay=decay, penalty=penalty)
         if decay < 1e-6:
             raise ConfigError(f"decay is {decay!r}; it must be at least a microsecond")

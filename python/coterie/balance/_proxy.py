@@ -14,6 +14,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from datetime import timedelta
 from pathlib import Path
 from types import MappingProxyType
 from typing import TYPE_CHECKING, NoReturn, Self, SupportsFloat, TypeVar
@@ -23,6 +24,7 @@ from coterie import _coterie
 # Importing this module installs hooks that keep a proxy's threads from holding locks during a fork.
 from coterie._base import fork_hooks  # noqa: F401 - see above
 from coterie._base.address import safe_repr, split_listener
+from coterie._base.durations import in_seconds
 from coterie._base.exports import public
 from coterie._base.system.certificates import stored_authorities
 from coterie._base.types import overrides
@@ -157,10 +159,10 @@ class Proxy(_coterie.Proxy):
         avoided, ejected or full, or has failed that request. A :class:`Route` has backups of its own.
     tcp : bool, default False
         Forward the bytes of each connection unchanged, for protocols other than HTTP/1.1.
-    timeout : float, optional
+    timeout : float or timedelta, optional
         Seconds that a client or backend may be silent (default 60, or 3600 with `tcp`). ``math.inf`` sets no limit.
         The whole head of a request must also arrive within this time after its first byte, or the client gets status 408.
-    connect_timeout : float, default 1.0
+    connect_timeout : float or timedelta, default 1.0
         Seconds that a backend may take to accept a connection. Then another backend gets the request.
     connections : int, default 10000
         Maximum number of open client connections. At the limit, a new client replaces the HTTP connection that has been
@@ -168,7 +170,7 @@ class Proxy(_coterie.Proxy):
         limit is lower if the process cannot open two files for each client. Only the command raises the limit of open files.
     requests : int, optional
         Maximum number of open requests for each backend of a route. By default there is no limit.
-    queue_timeout : float, default 5.0
+    queue_timeout : float or timedelta, default 5.0
         Seconds that a request waits if all healthy backends have reached `requests`. Then it gets status 503.
     check : str, optional
         Path that healthy backends answer with a status below 400, such as ``/health`` (not with `tcp`). The proxy requests it
@@ -283,11 +285,11 @@ class Proxy(_coterie.Proxy):
         routes: Mapping[str, Backends] | None = None,
         backups: Balancer[str] | Iterable[str] | None = None,
         tcp: bool = False,
-        timeout: float | None = None,
-        connect_timeout: float = 1.0,
+        timeout: float | timedelta | None = None,
+        connect_timeout: float | timedelta = 1.0,
         connections: int = 10_000,
         requests: int | None = None,
-        queue_timeout: float = 5.0,
+        queue_timeout: float | timedelta = 5.0,
         check: str | None = None,
         check_host: str | None = None,
         check_status: int | None = None,
@@ -323,9 +325,9 @@ class Proxy(_coterie.Proxy):
             timeout = _FOREVER
         settings = _Settings(
             tcp=bool(tcp),
-            timeout=timeout,
-            connect_timeout=connect_timeout,
-            queue_timeout=queue_timeout,
+            timeout=in_seconds(timeout),
+            connect_timeout=in_seconds(connect_timeout),
+            queue_timeout=in_seconds(queue_timeout),
             connections=connections,
             requests=requests,
             buffer_requests=buffer_requests,
@@ -505,16 +507,17 @@ class Proxy(_coterie.Proxy):
                 backends.setdefault(backend, stats)
         return ProxyStats(*self._last, backends)
 
-    def close(self, timeout: float = 30.0) -> None:
+    def close(self, timeout: float | timedelta = 30.0) -> None:
         """Take no more connections, wait until all requests have ended, and stop.
 
         A client that has connected already gets a second to send its first request.
 
         Parameters
         ----------
-        timeout : float, default 30.0
+        timeout : float or timedelta, default 30.0
             Seconds after which the connections of the remaining requests are closed.
         """
+        timeout = in_seconds(timeout)
         self._refuse_more()
         began = time.monotonic()
         while self._is_busy(began) and time.monotonic() < began + timeout:

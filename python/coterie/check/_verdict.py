@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Mapping, Sequence
+from datetime import timedelta
 from html import escape
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, Self, TypeAlias, cast, final
 
 from coterie import _coterie
+from coterie._base.durations import in_seconds
 from coterie._base.simulated import EMPTY_HISTORY, history_checks
 from coterie.check import _timeline
 from coterie.check._formats import ORDER
@@ -297,7 +299,7 @@ def linearizable(
     history: History | Iterable[object] | Mapping[str, Sequence[object]] | Any,
     model: str | Model | BuiltInModel = "register",
     *,
-    timeout: float = 60.0,
+    timeout: float | timedelta = 60.0,
     memory_limit: int = 1 << 30,
 ) -> Verdict:
     """Check whether a history is linearizable: whether some order of its operations explains all results.
@@ -314,7 +316,7 @@ def linearizable(
         The behavior of the object: ``"register"``, ``"cas-register"``, ``"key-value"``, ``"queue"``,
         ``"lock"``, ``"counter"``, ``"set"``, ``"list"``, ``"multi-register"``, an object such as
         ``check.Register(initial=0)``, or a :class:`Model` of your own.
-    timeout : float, default 60
+    timeout : float or timedelta, default 60
         Seconds after which the check stops with the verdict ``"unknown"``.
     memory_limit : int, default 2^30
         The approximate number of bytes that the search may use. Beyond it the verdict is ``"unknown"``.
@@ -363,6 +365,7 @@ def linearizable(
     chosen = choose(model)
     if not isinstance(history, History):
         history = History(history)
+    timeout = in_seconds(timeout)
     # The negated comparison also refuses NaN.
     if not timeout > 0:
         raise ConfigError(f"timeout: seconds must be more than 0, not {timeout!r}")

@@ -10,6 +10,7 @@ from urllib.parse import quote
 from asgiref.sync import sync_to_async
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 
+from coterie._base.durations import in_seconds
 from coterie._base.simulated import PerProcess
 from coterie._cluster.client.arguments import refused
 from coterie._cluster.client.contexts_sync import context_of
@@ -174,7 +175,7 @@ class Cache(BaseCache):  # type: ignore[misc]
         return self._prefix + name.encode(errors="surrogatepass")
 
     def _ttl(self, timeout: Any) -> float:
-        seconds = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
+        seconds = self.default_timeout if timeout is DEFAULT_TIMEOUT else in_seconds(timeout)
         return inf if seconds is None or seconds > _TIMEOUT_MAX else float(seconds)
 
     def _client(self) -> Client:

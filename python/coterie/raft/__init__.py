@@ -32,9 +32,11 @@ RaftNode(id=1, term=1, leader=1)
 from __future__ import annotations
 
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import TYPE_CHECKING, Self, SupportsFloat
 
 from coterie import _coterie
+from coterie._base.durations import in_seconds, store_in_seconds
 from coterie.exceptions import ConfigError as _ConfigError
 from coterie.raft import answers, errors, events, messages, records, requests
 from coterie.raft.log import Position, RoleName, Run, Snapshot, SnapshotId
@@ -92,6 +94,9 @@ class Lease:
     length: float = 0.03
     drift: float = 0.003
 
+    def __post_init__(self) -> None:
+        store_in_seconds(self, "length", "drift")
+
 
 @dataclass(frozen=True, slots=True)
 class Status:
@@ -147,10 +152,10 @@ class Node(_coterie.RaftNode):
         The member's id; 1 or more in simulations.
     cluster : int, default 0
         The id of the cluster. A write-ahead log of another cluster is rejected.
-    election_timeout : float, default 0.3
+    election_timeout : float or timedelta, default 0.3
         Seconds without a leader after which a follower asks for votes; the actual time is random, up to twice as long. A
         leader that receives no answers from a majority for this time steps down. At least twice `heartbeat_interval`.
-    heartbeat_interval : float, default 0.05
+    heartbeat_interval : float or timedelta, default 0.05
         Seconds between two heartbeats of a leader.
     pre_vote : bool, default True
         Ask whether an election could be won before starting a new term (thesis §9.6).
@@ -213,11 +218,11 @@ class Node(_coterie.RaftNode):
         id: int,
         *,
         cluster: int = 0,
-        election_timeout: float = 0.3,
-        heartbeat_interval: float = 0.05,
+        election_timeout: float | timedelta = 0.3,
+        heartbeat_interval: float | timedelta = 0.05,
         pre_vote: bool = True,
         check_quorum: bool = True,
-        lease: Lease | float | None = None,
+        lease: Lease | float | timedelta | None = None,
         entry_bytes_max: int = MEBIBYTE + MEBIBYTE // 2,
         message_bytes_max: int = MEBIBYTE,
         in_flight_messages_max: int = 256,
@@ -232,6 +237,9 @@ class Node(_coterie.RaftNode):
     ) -> Self:
         if isinstance(id, bool) or not isinstance(id, int) or not 0 <= id < 1 << 64:
             raise _ConfigError(f"id is {id!r}; it must be an int from 0 to 2**64 - 1")
+        election_timeout = in_seconds(election_timeout)
+        heartbeat_interval = in_seconds(heartbeat_interval)
+        lease = in_seconds(lease)
         # Take the names of the settings from the signature, so that they are listed only once.
         defaults = Node.__new__.__kwdefaults__ or {}
         settings = {name: value for name, value in locals().items() if name in defaults}

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass
 
+from coterie._base.durations import store_in_seconds
 from coterie._base.types import check_int
 from coterie.exceptions import ConfigError
 
@@ -55,6 +56,7 @@ class Clients:
     timeout: float = 0.5
 
     def __post_init__(self) -> None:
+        store_in_seconds(self, "timeout")
         if isinstance(self.operations, str) or not all(isinstance(name, str) for name in self.operations):
             raise ConfigError("operations must be a collection of names, such as {'put', 'get'}")
         if unknown := set(self.operations) - _OPERATIONS - {"transfer", "change"}:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from datetime import timedelta
 from math import inf, isfinite
 from typing import Any, Literal, SupportsIndex, cast
 
 from coterie import _coterie
+from coterie._base.durations import in_seconds, store_in_seconds
 from coterie._base.types import check_int
 from coterie.exceptions import ConfigError
 from coterie.sim._rows import Row
@@ -93,6 +95,9 @@ class Fault:
     start: float = 0.0
     length: float = inf
     key: int = 0
+
+    def __post_init__(self) -> None:
+        store_in_seconds(self, "start", "length", "by")
 
 
 # Each fault class has the same fields as its variant of `FaultKind` in Rust, in the same order.
@@ -512,8 +517,17 @@ class Swarm:
     jump_max: float = 0.0
     early: float | None = None
 
+    def __post_init__(self) -> None:
+        store_in_seconds(self, "horizon", "interval", "length", "jump_max")
+
     def draw(
-        self, seed: int, *, members: int, seconds: float = 60.0, start: float = 0.0, everybody: bool = False
+        self,
+        seed: int,
+        *,
+        members: int,
+        seconds: float | timedelta = 60.0,
+        start: float = 0.0,
+        everybody: bool = False,
     ) -> Faults:
         """Return the plan for a seed.
 
@@ -523,7 +537,7 @@ class Swarm:
             The seed of all random draws.
         members : int
             The number of processes.
-        seconds : float, default 60.0
+        seconds : float or timedelta, default 60.0
             How long the simulation will run, in seconds. Used if `horizon` is None.
         start : float, default 0.0
             When the first fault may begin, in seconds since the beginning of the simulation.
@@ -537,7 +551,7 @@ class Swarm:
             The plan.
         """
         check_int("members", members, 1, 1024)
-        horizon = horizon_of(self, seconds)
+        horizon = horizon_of(self, in_seconds(seconds))
         if not (isfinite(horizon) and horizon >= 0 and isfinite(self.interval) and self.interval > 0):
             raise ConfigError("a swarm needs a finite horizon, and an interval above 0")
         for name, value in (("share", self.share), ("early", self.early or 0.0)):

@@ -8,6 +8,7 @@ import inspect
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from datetime import timedelta
 from html import escape
 from itertools import zip_longest
 from math import inf, isfinite
@@ -15,6 +16,7 @@ from operator import attrgetter
 from typing import Any, Literal, Self, overload
 
 from coterie import _coterie
+from coterie._base.durations import in_seconds
 from coterie._base.types import check_int
 from coterie.exceptions import ConfigError, InvariantViolated, StoppedError, UnknownNodeError
 from coterie.protocol import Answer
@@ -151,7 +153,7 @@ class World(_coterie.SimWorld):
         The shortest delay of a message, and the mean of the random delay that is added, in seconds.
     sync : (float, float), default (100e-6, 100e-6)
         The shortest duration of a disk sync, and the mean of the random time that is added, in seconds.
-    skew : float, default 3600.0
+    skew : float or timedelta, default 3600.0
         The latest time that a clock may show when the simulation begins, in seconds. Each clock draws its own
         time.
 
@@ -199,10 +201,13 @@ class World(_coterie.SimWorld):
         fidelity: Literal["values", "bytes"] = "values",
         membership: Membership | None = None,
         trace_rows: int = 256,
-        latency: tuple[float, float] | None = None,
-        sync: tuple[float, float] | None = None,
-        skew: float | None = None,
+        latency: tuple[float | timedelta, float | timedelta] | None = None,
+        sync: tuple[float | timedelta, float | timedelta] | None = None,
+        skew: float | timedelta | None = None,
     ) -> Self:
+        latency = _range_in_seconds(latency)
+        sync = _range_in_seconds(sync)
+        skew = in_seconds(skew)
         settings = dict(locals())  # to create the simulation again
         for name in ("cls", "__class__", "factory", "faults", "record"):
             del settings[name]
@@ -256,12 +261,14 @@ class World(_coterie.SimWorld):
     # How many calls of `run` have added faults.
     _plans = 0
 
-    def run(self, seconds: float, *, faults: Faults | Swarm | Iterable[Fault] | None = None) -> None:
+    def run(
+        self, seconds: float | timedelta, *, faults: Faults | Swarm | Iterable[Fault] | None = None
+    ) -> None:
         """Let simulated time pass.
 
         Parameters
         ----------
-        seconds : float
+        seconds : float or timedelta
             The simulated time to run, in seconds.
         faults : Faults, Swarm or iterable of Fault, optional
             Additional faults, whose times count from now.
@@ -284,16 +291,22 @@ class World(_coterie.SimWorld):
             self._expect_progress(healed_at(plan, self.members))
         self._advance(deadline(self.now, seconds))
 
-    def run_until(self, predicate: Callable[[World], object], seconds: float, *, every: float = 0.01) -> bool:
+    def run_until(
+        self,
+        predicate: Callable[[World], object],
+        seconds: float | timedelta,
+        *,
+        every: float | timedelta = 0.01,
+    ) -> bool:
         """Let simulated time pass until a condition holds.
 
         Parameters
         ----------
         predicate : callable
             A function that takes the simulation and returns whether the condition holds.
-        seconds : float
+        seconds : float or timedelta
             The longest simulated time to run, in seconds.
-        every : float, default 0.01
+        every : float or timedelta, default 0.01
             The simulated time between two calls of `predicate`, in seconds.
 
         Returns
@@ -306,6 +319,7 @@ class World(_coterie.SimWorld):
         InvariantViolated
             As for :meth:`run`.
         """
+        every = in_seconds(every)
         if not every > 0:
             raise ConfigError(f"every is {every!r}; it must be a positive number of seconds")
         __tracebackhide__ = True
@@ -364,7 +378,9 @@ class World(_coterie.SimWorld):
         )
         raise self._violated from cause
 
-    def invariant(self, name: str, holds: Callable[[World], object], *, every: float = _EVERY) -> None:
+    def invariant(
+        self, name: str, holds: Callable[[World], object], *, every: float | timedelta = _EVERY
+    ) -> None:
         """Declare an invariant, which is checked at regular intervals from now on.
 
         It is also checked by :meth:`check` and at the end of a test, if it has the default interval or if its first
@@ -376,7 +392,7 @@ class World(_coterie.SimWorld):
             The name of the invariant in reports.
         holds : callable
             A function that takes the simulation. A false result or an exception is a violation.
-        every : float, default 0.1
+        every : float or timedelta, default 0.1
             The simulated time between two checks, in seconds.
 
         Raises
@@ -393,6 +409,7 @@ class World(_coterie.SimWorld):
         Traceback (most recent call last):
         coterie.exceptions.InvariantViolated: seed 7, step ..., ... s: there is no leader: does not hold
         """
+        every = in_seconds(every)
         if not (isinstance(every, float | int) and every > 0 and isfinite(every)):
             raise ConfigError(f"every is {every!r}; it must be a positive number of seconds")
         self._script.invariants.append(_Invariant(name, holds, every, self.now))
@@ -433,7 +450,7 @@ class World(_coterie.SimWorld):
             raise self._violated
         self._check()
 
-    def shrink(self, *, timeout: float = 30.0) -> Shrunk:
+    def shrink(self, *, timeout: float | timedelta = 30.0) -> Shrunk:
         """Shrink the failure of this simulation: find a shorter run with fewer faults that fails in the same way.
 
         The simulation is created and run many times, with smaller and smaller plans of faults. Your own calls
@@ -442,7 +459,7 @@ class World(_coterie.SimWorld):
 
         Parameters
         ----------
-        timeout : float, default 30.0
+        timeout : float or timedelta, default 30.0
             Seconds after which the search stops and the smallest run so far is returned. Ctrl-C stops it, too.
 
         Returns
@@ -481,7 +498,7 @@ class World(_coterie.SimWorld):
 
         attempt = functools.partial(self._repeat, record=False)
         goal = goal_of(self, failure)
-        minimal = smallest(attempt, self.faults, self.now, goal, timeout)
+        minimal = smallest(attempt, self.faults, self.now, goal, in_seconds(timeout))
         if minimal is None:
             raise ConfigError(
                 f"the failure could not be repeated: {OUTSIDE}; coterie.sim.replay shows where the runs differ"
@@ -877,7 +894,7 @@ def goal_of(world: World, failure: BaseException) -> Goal:
     return Goal(kind_of(failure), may_need_time=not is_built_in, stops=stops, limit=2 * length + 1)
 
 
-def replay(build: Callable[[], World], seconds: float) -> str:
+def replay(build: Callable[[], World], seconds: float | timedelta) -> str:
     """Run a simulation twice, and check that both runs are the same.
 
     A run cannot be reproduced if a process uses anything from outside of the simulation: a real clock, ``random``,
@@ -887,7 +904,7 @@ def replay(build: Callable[[], World], seconds: float) -> str:
     ----------
     build : callable
         Returns a new simulation. Create it with ``record=True``, so that a difference can be described.
-    seconds : float
+    seconds : float or timedelta
         The simulated time of each run, in seconds.
 
     Returns
@@ -983,7 +1000,13 @@ def _prevents_start(fault: Fault) -> bool:
     return isinstance(fault, Crash) and fault.start == 0 and fault.length == inf
 
 
-def _span(seconds: float) -> float:
+def _range_in_seconds(bounds: Any) -> Any:
+    """Convert the bounds of a range. The compiled simulation checks them, and refuses other values."""
+    return tuple(map(in_seconds, bounds)) if isinstance(bounds, tuple) else bounds
+
+
+def _span(seconds: float | timedelta) -> float:
+    seconds = in_seconds(seconds)
     if not (isinstance(seconds, float | int) and seconds >= 0 and isfinite(seconds)):
         raise ConfigError(f"seconds is {seconds!r}; it must be a number, 0 or more")
     return float(seconds)

@@ -18,9 +18,11 @@ from collections.abc import (
     Sequence,
 )
 from dataclasses import dataclass, field, replace
+from datetime import timedelta
 from math import inf
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, Protocol, get_args
 
+from coterie._base.durations import in_seconds
 from coterie._base.simulated import EMPTY_HISTORY, history_checks
 from coterie._base.system import console
 from coterie.exceptions import ConfigError
@@ -134,7 +136,7 @@ def replay(
     *,
     seed: int,
     faults: Faults | Iterable[Fault] | Iterable[ActorFault] | None = None,
-    seconds: float = inf,
+    seconds: float | timedelta = inf,
 ) -> None:
     """Run one simulation of a test again. The report of a failure shows how to call this function.
 
@@ -148,7 +150,7 @@ def replay(
         The seed of the simulation.
     faults : Faults, or iterable of Fault or of ActorFault, optional
         The faults, instead of those that the seed would draw.
-    seconds : float, default inf
+    seconds : float or timedelta, default inf
         The simulated time at which the simulation ends.
 
     Raises
@@ -168,7 +170,7 @@ def replay(
     >>> coterie.testing.replay(test_there_is_a_leader, seed=7, faults=[])
     """
     plan = None if faults is None else tuple(faults)
-    wanted = _options.Replay(seed, plan, seconds)
+    wanted = _options.Replay(seed, plan, in_seconds(seconds))
     before = _options.current
     _options.current = replace(before, replay=wanted)
     try:

@@ -6,9 +6,11 @@ import functools
 import inspect
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from datetime import timedelta
 from math import inf
 from typing import Any
 
+from coterie._base.durations import in_seconds
 from coterie._base.inspection.objects import stored_attributes
 from coterie.raft import Node
 from coterie.sim import Fault, Faults, Process, Random, Row, Swarm, World
@@ -41,9 +43,9 @@ def worlds(
     *,
     seeds: int | Iterable[int] = 200,
     members: int = 3,
-    seconds: float = 60.0,
+    seconds: float | timedelta = 60.0,
     faults: Faults | Swarm | Iterable[Fault] | None = None,
-    shrink: float = SHRINK,
+    shrink: float | timedelta = SHRINK,
     accept: Collection[Reason] = (),
     **settings: object,
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
@@ -63,13 +65,13 @@ def worlds(
         The number of simulations, which get the seeds 0, 1, …; or the seeds themselves.
     members : int, default 3
         The number of members in each simulation.
-    seconds : float, default 60.0
+    seconds : float or timedelta, default 60.0
         The simulated time that the test is expected to take, in seconds. A swarm of faults spreads over the
         first five sixths of this time.
     faults : Faults, Swarm or iterable of Fault, optional
         The faults in each simulation. By default they are drawn at random for each seed, and a minority of the
         members may stay broken. If the test expects all members to recover, pass ``sim.Faults.swarm(heals="all")``.
-    shrink : float, default 30.0
+    shrink : float or timedelta, default 30.0
         The time limit for shrinking a failure, in seconds. 0 turns shrinking off.
     accept : collection of str, optional
         Reasons for which the test may prove nothing and still pass: ``"nothing-ran"`` (it looks at nodes or answers,
@@ -127,6 +129,8 @@ def worlds(
     ):
         # `@worlds` without parentheses: the only argument is the test.
         return worlds()(factory)  # type: ignore[return-value]
+    seconds = in_seconds(seconds)
+    shrink = in_seconds(shrink)
     plan = Swarm() if faults is None else faults
     if isinstance(plan, Swarm):
         early = EARLY if plan.early is None else plan.early

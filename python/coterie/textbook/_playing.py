@@ -7,8 +7,10 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
+from datetime import timedelta
 from typing import Any, Literal, NamedTuple, TypeVar, cast, overload
 
+from coterie._base.durations import in_seconds
 from coterie._base.types import check_int
 from coterie._coterie import textbook_trace
 from coterie.exceptions import ConfigError, UnknownNodeError
@@ -69,7 +71,7 @@ def play(
     seed: int = 0,
     actions: Iterable[_Action] | None = None,
     faults: Iterable[Fault] = (),
-    seconds: float = 2.0,
+    seconds: float | timedelta = 2.0,
     live: Literal[False] = False,
 ) -> Player: ...
 @overload
@@ -80,7 +82,7 @@ def play(
     seed: int = 0,
     actions: Iterable[_Action] | None = None,
     faults: Iterable[Fault] = (),
-    seconds: float = 2.0,
+    seconds: float | timedelta = 2.0,
     live: Literal[True],
 ) -> Any: ...
 def play(
@@ -90,7 +92,7 @@ def play(
     seed: int = 0,
     actions: Iterable[_Action] | None = None,
     faults: Iterable[Fault] = (),
-    seconds: float = 2.0,
+    seconds: float | timedelta = 2.0,
     live: bool = False,
 ) -> Any:
     """Simulate a protocol with your own requests and faults, and animate it. Each message takes a millisecond.
@@ -112,7 +114,7 @@ def play(
         first; your own actions must promote a node, too.
     faults : iterable of coterie.sim.Fault, optional
         Partitions, lost messages and other faults.
-    seconds : float, default 2.0
+    seconds : float or timedelta, default 2.0
         The length of the run in simulated seconds, up to 60.
     live : bool, default False
         Whether clicks add actions and faults, as in :meth:`coterie.sim.World.play`.
@@ -148,7 +150,7 @@ def play(
     check_int("nodes", count, 2, MEMBERS_MAX)
     chosen_actions = definition.actions if actions is None else actions
     calls = sorted((_call(action, protocol, count) for action in chosen_actions), key=lambda call: call[0])
-    plan = _live.Plan(Faults(faults), tuple(calls), seconds)
+    plan = _live.Plan(Faults(faults), tuple(calls), in_seconds(seconds))
     run = functools.partial(_run, protocol, count, seed_of(seed))
     if not live:
         return run(plan)[0]

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Literal, SupportsFloat, SupportsIndex
 
 from coterie._base.address import safe_repr, without_password
+from coterie._base.durations import in_seconds
 from coterie._base.system.paths import with_slashes
 from coterie._base.types import float_or_nan
 from coterie._cluster.client.values import Key
@@ -29,15 +30,15 @@ def refused(name: str, value: object, expected: str) -> ConfigError:
     return ConfigError(f"{name} is {safe_repr(value)}; it must be {expected}")
 
 
-def seconds(name: str, value: SupportsFloat, *, or_zero: bool = False) -> float:
+def seconds(name: str, value: SupportsFloat | timedelta, *, or_zero: bool = False) -> float:
     """Return a positive number of seconds."""
-    number = float_or_nan(value)
+    number = float_or_nan(in_seconds(value))
     if number > 0 or (or_zero and number == 0):
         return number
     raise refused(name, value, f"a positive number of seconds{', or 0' if or_zero else ''}")
 
 
-def duration(name: str, value: SupportsFloat) -> timedelta:
+def duration(name: str, value: SupportsFloat | timedelta) -> timedelta:
     """Return a positive number of seconds as the compiled code of members expects it."""
     with contextlib.suppress(OverflowError):
         if span := timedelta(seconds=seconds(name, value)):  # less than half a microsecond is rounded to zero
@@ -62,17 +63,17 @@ def check_not_applying() -> None:
         )
 
 
-def request_timeout(timeout: float | None, default: float) -> float:
+def request_timeout(timeout: float | timedelta | None, default: float) -> float:
     """Return the seconds that a request may take: `timeout`, or the client's `default` if it is None."""
     check_not_applying()
     return default if timeout is None else seconds("timeout", timeout)
 
 
-def wait_timeout(timeout: float | None) -> float | None:
+def wait_timeout(timeout: float | timedelta | None) -> float | None:
     """Return the seconds to wait for an event, or None for no limit. As usual in Python, negative means 0."""
     if timeout is None:
         return None
-    number = float_or_nan(timeout)
+    number = float_or_nan(in_seconds(timeout))
     if math.isnan(number):
         raise refused("timeout", timeout, "a number of seconds, or None")
     return max(number, 0.0)

@@ -8,6 +8,7 @@ import threading
 import weakref
 from collections import deque
 from collections.abc import Callable
+from datetime import timedelta
 from typing import Generic, SupportsIndex, TypeVar
 
 from coterie._base.address import safe_repr
@@ -34,7 +35,7 @@ class Requester(Generic[_Core]):
         self._core = core
         self._timeout = timeout
 
-    def _wait(self, timeout: float | None) -> float:
+    def _wait(self, timeout: float | timedelta | None) -> float:
         """Return the seconds that a request may take, like `request_timeout`."""
         if timeout is None and not applying.name:  # the usual case, which saves a function call
             return self._timeout
@@ -47,7 +48,7 @@ class Acquirer(Requester[_Core], Generic[_Core, _H]):
     #: Returns the running thread or task.
     _owner: Callable[[], object]
 
-    def __init__(self, core: _Core, name: Key, ttl: float, request_seconds: float) -> None:
+    def __init__(self, core: _Core, name: Key, ttl: float | timedelta, request_seconds: float) -> None:
         self._core = core
         self._timeout = request_seconds
         self._name = checked_name(name)

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from typing import NamedTuple
 
 from coterie._cluster.client.bases import ClientState
@@ -23,7 +24,7 @@ class Context(NamedTuple):
     capabilities: Capabilities
     labels: Labels | None
 
-    def lock(self, name: str, timeout: float | None = None) -> RecipeLock:
+    def lock(self, name: str, timeout: float | timedelta | None = None) -> RecipeLock:
         """Return a lock with the default time to live."""
         return RecipeLock(self.core, name, 10.0, timeout, self.timeout, self.labels)
 

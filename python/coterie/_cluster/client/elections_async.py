@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncIterator
+from datetime import timedelta
 
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import wait_timeout
@@ -45,7 +46,7 @@ class Election(BaseElection[Core, Hold]):
         """An event that is set when the leadership is lost."""
         return Lost(self._leading())
 
-    async def campaign(self, value: Value = b"", *, timeout: float | None = None) -> int | None:
+    async def campaign(self, value: Value = b"", *, timeout: float | timedelta | None = None) -> int | None:
         """Wait until this candidate is elected, and return its term; None if `timeout` has passed first.
 
         Parameters
@@ -86,7 +87,7 @@ class Election(BaseElection[Core, Hold]):
         if await hold.release(self._timeout) is False:
             raise lost_error(self._name, hold.token)
 
-    async def leader(self, *, timeout: float | None = None) -> Leader | None:
+    async def leader(self, *, timeout: float | timedelta | None = None) -> Leader | None:
         """Return the present leader; None when there is none."""
         return leader_of(await self._core.holder(self._name, self._wait(timeout)))
 

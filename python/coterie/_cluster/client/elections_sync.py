@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
+from datetime import timedelta
 
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import wait_timeout
@@ -43,7 +44,7 @@ class Election(BaseElection[Core, Hold]):
         """An event that is set when the leadership is lost."""
         return Lost(self._leading())
 
-    def campaign(self, value: Value = b"", *, timeout: float | None = None) -> int | None:
+    def campaign(self, value: Value = b"", *, timeout: float | timedelta | None = None) -> int | None:
         """Wait until this candidate is elected, and return its term; None if `timeout` has passed first.
 
         Parameters
@@ -82,7 +83,7 @@ class Election(BaseElection[Core, Hold]):
         if hold.release(self._timeout) is False:
             raise lost_error(self._name, hold.token)
 
-    def leader(self, *, timeout: float | None = None) -> Leader | None:
+    def leader(self, *, timeout: float | timedelta | None = None) -> Leader | None:
         """Return the present leader; None when there is none."""
         return leader_of(self._core.holder(self._name, self._wait(timeout)))
 

@@ -75,7 +75,7 @@ class Holds(Generic[_H]):
         return f"token={hold.token}{', lost' if hold.is_lost() else ''}"
 
 
-def checked_ttl(ttl: float, name: str = "ttl") -> float:
+def checked_ttl(ttl: float | timedelta, name: str = "ttl") -> float:
     """Return `ttl` as a float; raise `ConfigError` if it is not a valid number of seconds."""
     if (number := seconds(name, ttl)) >= 3e9:
         raise refused(name, ttl, "less than 3e9 seconds")
@@ -88,10 +88,10 @@ def checked_key_ttl(ttl: float | timedelta | None) -> float | None:
         return None
     if isinstance(ttl, bool):
         raise refused("ttl", ttl, "a number of seconds or a timedelta")
-    return checked_ttl(ttl.total_seconds() if isinstance(ttl, timedelta) else ttl)
+    return checked_ttl(ttl)
 
 
-def lock_timeout(timeout: float | None, *, blocking: bool) -> float | None:
+def lock_timeout(timeout: float | timedelta | None, *, blocking: bool) -> float | None:
     """Return the seconds to wait for a lock, from the arguments of `acquire`; None: no limit."""
     # The value -1 and the message below are those of `threading.Lock.acquire`.
     if timeout is None or timeout == -1:

@@ -62,7 +62,12 @@ class KeyValue(Requester[Core]):
         self._has_members = has_members
 
     def put(
-        self, key: Key, value: Value, *, ttl: float | timedelta | None = None, timeout: float | None = None
+        self,
+        key: Key,
+        value: Value,
+        *,
+        ttl: float | timedelta | None = None,
+        timeout: float | timedelta | None = None,
     ) -> int:
         """Set a key, and return the revision of this change.
 
@@ -101,7 +106,7 @@ class KeyValue(Requester[Core]):
             return self._core.put(key, value, 0, wait)
         return self._core.put_expiring(key, value, seconds, wait)
 
-    def ttl(self, key: Key, *, timeout: float | None = None) -> float | None:
+    def ttl(self, key: Key, *, timeout: float | timedelta | None = None) -> float | None:
         """Return the seconds until a key expires: `math.inf` if it never does, and None if it does not exist.
 
         For a key that was set through a `Lease`, members return the lease's whole `ttl`.
@@ -116,7 +121,9 @@ class KeyValue(Requester[Core]):
         """
         return self._core.time_to_live(key, self._wait(timeout))
 
-    def expire(self, key: Key, ttl: float | timedelta | None, *, timeout: float | None = None) -> bool:
+    def expire(
+        self, key: Key, ttl: float | timedelta | None, *, timeout: float | timedelta | None = None
+    ) -> bool:
         """Let a key expire `ttl` seconds from now, or never if `ttl` is None. Return whether the key exists.
 
         The key keeps its value. Otherwise this is a write: it takes the key off its `Lease`, and makes a revision,
@@ -133,7 +140,10 @@ class KeyValue(Requester[Core]):
         return self._core.expire(key, checked_key_ttl(ttl), self._wait(timeout))
 
     def put_many(
-        self, items: Mapping[Any, Value] | Iterable[tuple[Key, Value]], *, timeout: float | None = None
+        self,
+        items: Mapping[Any, Value] | Iterable[tuple[Key, Value]],
+        *,
+        timeout: float | timedelta | None = None,
     ) -> int:
         """Set many keys with few requests, and return the last revision. Each key is set independently.
 
@@ -143,15 +153,19 @@ class KeyValue(Requester[Core]):
         return self._core.put_many(pairs_of(items), self._wait(timeout))
 
     @overload
-    def get(self, key: Key, default: None = None, *, timeout: float | None = None) -> bytes | None: ...
+    def get(
+        self, key: Key, default: None = None, *, timeout: float | timedelta | None = None
+    ) -> bytes | None: ...
     @overload
-    def get(self, key: Key, default: _T, *, timeout: float | None = None) -> bytes | _T: ...
-    def get(self, key: Key, default: object = None, *, timeout: float | None = None) -> object:
+    def get(self, key: Key, default: _T, *, timeout: float | timedelta | None = None) -> bytes | _T: ...
+    def get(self, key: Key, default: object = None, *, timeout: float | timedelta | None = None) -> object:
         """Return the value of a key, or `default` if the key does not exist."""
         value = self._core.get(key, self._wait(timeout))
         return default if value is None else value
 
-    def entry(self, key: Key, *, revision: int | None = None, timeout: float | None = None) -> Entry | None:
+    def entry(
+        self, key: Key, *, revision: int | None = None, timeout: float | timedelta | None = None
+    ) -> Entry | None:
         """Return a key's value and revisions, now or as of `revision`; None if the key does not exist.
 
         Raises
@@ -173,7 +187,7 @@ class KeyValue(Requester[Core]):
         descending: bool = False,
         keys_only: bool = False,
         revision: int | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> Entries:
         """Return entries in key order, all as of one revision. The list's `revision` attribute holds that revision.
 
@@ -260,7 +274,7 @@ class KeyValue(Requester[Core]):
                 return entries
             bounds = keys_after(part[-1][0], bounds, descending=descending)
 
-    def count(self, prefix: Key = "", *, timeout: float | None = None) -> int:
+    def count(self, prefix: Key = "", *, timeout: float | timedelta | None = None) -> int:
         """Return the number of keys that begin with `prefix`."""
         wait = self._wait(timeout)
         # Backends leave out the recipes themselves, because some cannot count two spans at one revision.
@@ -280,7 +294,7 @@ class KeyValue(Requester[Core]):
         return count, present
 
     def delete(
-        self, key: Key | None = None, *, prefix: Key | None = None, timeout: float | None = None
+        self, key: Key | None = None, *, prefix: Key | None = None, timeout: float | timedelta | None = None
     ) -> int:
         """Delete a key, or all keys that begin with `prefix`, and return how many keys were deleted."""
         name, is_prefix = chosen_keys(key, prefix)
@@ -305,7 +319,7 @@ class KeyValue(Requester[Core]):
         value: Value | None,
         *,
         ttl: float | timedelta | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> bool:
         """Set a key to `value` (None: delete the key) if it is as expected, and return whether it was.
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import uuid
+from datetime import timedelta
 from typing import Self, TypeVar
 
 from coterie._base.exports import public
@@ -47,7 +48,7 @@ class KeyLease(BaseLease[Core, Hold]):
         """An event that is set when the lease, and therefore its keys, are lost; see `Lock.lost`."""
         return Lost(self._hold)
 
-    async def put(self, key: Key, value: Value, *, timeout: float | None = None) -> int:
+    async def put(self, key: Key, value: Value, *, timeout: float | timedelta | None = None) -> int:
         """Set a key until the lease ends, and return the revision of this change.
 
         Raises
@@ -105,7 +106,7 @@ class RecipeLease(KeyLease):
 
 
 async def open_lease(
-    kind: type[_L], core: Core, ttl: float, timeout: float, *, outlasts_outages: bool = False
+    kind: type[_L], core: Core, ttl: float | timedelta, timeout: float, *, outlasts_outages: bool = False
 ) -> _L:
     """Return a new lease.
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from types import TracebackType
 from typing import TYPE_CHECKING, NoReturn, Self
 
@@ -36,7 +37,7 @@ class Lost(BaseLost[Hold]):
     False False
     """
 
-    async def wait(self, timeout: float | None = None) -> bool:
+    async def wait(self, timeout: float | timedelta | None = None) -> bool:
         """Wait until the lock is lost, for at most `timeout` seconds, and return whether it is lost."""
         return await self._hold.wait_lost(wait_timeout(timeout))
 
@@ -58,8 +59,8 @@ class _Lock(BaseLock[Core, Hold]):
         self,
         core: Core,
         name: Key,
-        ttl: float,
-        timeout: float | None,
+        ttl: float | timedelta,
+        timeout: float | timedelta | None,
         request_seconds: float,
         labels: Labels | None = None,
         held_locks: HeldLocks | None = None,
@@ -77,7 +78,7 @@ class _Lock(BaseLock[Core, Hold]):
         """An event that is set when the lock is lost."""
         return Lost(self._acquired())
 
-    async def acquire(self, blocking: bool = True, timeout: float | None = None) -> bool:
+    async def acquire(self, blocking: bool = True, timeout: float | timedelta | None = None) -> bool:
         """Acquire the lock, and return whether it was acquired.
 
         Parameters
@@ -247,7 +248,13 @@ class Semaphore(Lock):
     _lock_kind = "permit"
 
     def __init__(
-        self, core: Core, name: Key, permits: int, ttl: float, timeout: float | None, request_seconds: float
+        self,
+        core: Core,
+        name: Key,
+        permits: int,
+        ttl: float | timedelta,
+        timeout: float | timedelta | None,
+        request_seconds: float,
     ) -> None:
         super().__init__(core, name, ttl, timeout, request_seconds)
         self._permits = whole_number("permits", permits, least=1)
@@ -259,7 +266,7 @@ class Semaphore(Lock):
         """The maximum number of holders at a time."""
         return self._permits
 
-    async def acquire(self, blocking: bool = True, timeout: float | None = None) -> bool:
+    async def acquire(self, blocking: bool = True, timeout: float | timedelta | None = None) -> bool:
         """Take a permit, and return whether it was taken. The parameters are those of `Lock.acquire`.
 
         Raises
@@ -312,8 +319,8 @@ class RWLock:
         self,
         core: Core,
         name: Key,
-        ttl: float,
-        timeout: float | None,
+        ttl: float | timedelta,
+        timeout: float | timedelta | None,
         request_seconds: float,
         labels: Labels | None = None,
         held_locks: HeldLocks | None = None,
@@ -378,13 +385,13 @@ class RLock(_Lock):
 
     _state: Reentrance[Lock]
 
-    def __init__(self, state: Reentrance[Lock], timeout: float | None) -> None:
+    def __init__(self, state: Reentrance[Lock], timeout: float | timedelta | None) -> None:
         # Share the underlying lock's settings, acquisitions and scopes. Only `_block_timeout` is per object.
         vars(self).update(vars(state.lock))
         self._state = state
         self._block_timeout = lock_timeout(timeout, blocking=True)
 
-    async def acquire(self, blocking: bool = True, timeout: float | None = None) -> bool:
+    async def acquire(self, blocking: bool = True, timeout: float | timedelta | None = None) -> bool:
         """Acquire the lock, or acquire it once more if this task owns it; return whether that succeeded.
 
         The parameters are those of `Lock.acquire`.

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from types import TracebackType
 from typing import TYPE_CHECKING, NoReturn, Self
 
@@ -34,7 +35,7 @@ class Lost(BaseLost[Hold]):
     False False
     """
 
-    def wait(self, timeout: float | None = None) -> bool:
+    def wait(self, timeout: float | timedelta | None = None) -> bool:
         """Wait until the lock is lost, for at most `timeout` seconds, and return whether it is lost."""
         return self._hold.wait_lost(wait_timeout(timeout))
 
@@ -56,8 +57,8 @@ class _Lock(BaseLock[Core, Hold]):
         self,
         core: Core,
         name: Key,
-        ttl: float,
-        timeout: float | None,
+        ttl: float | timedelta,
+        timeout: float | timedelta | None,
         request_seconds: float,
         labels: Labels | None = None,
         held_locks: HeldLocks | None = None,
@@ -75,7 +76,7 @@ class _Lock(BaseLock[Core, Hold]):
         """An event that is set when the lock is lost."""
         return Lost(self._acquired())
 
-    def acquire(self, blocking: bool = True, timeout: float | None = None) -> bool:
+    def acquire(self, blocking: bool = True, timeout: float | timedelta | None = None) -> bool:
         """Acquire the lock, and return whether it was acquired.
 
         Parameters
@@ -239,7 +240,13 @@ class Semaphore(Lock):
     _lock_kind = "permit"
 
     def __init__(
-        self, core: Core, name: Key, permits: int, ttl: float, timeout: float | None, request_seconds: float
+        self,
+        core: Core,
+        name: Key,
+        permits: int,
+        ttl: float | timedelta,
+        timeout: float | timedelta | None,
+        request_seconds: float,
     ) -> None:
         super().__init__(core, name, ttl, timeout, request_seconds)
         self._permits = whole_number("permits", permits, least=1)
@@ -251,7 +258,7 @@ class Semaphore(Lock):
         """The maximum number of holders at a time."""
         return self._permits
 
-    def acquire(self, blocking: bool = True, timeout: float | None = None) -> bool:
+    def acquire(self, blocking: bool = True, timeout: float | timedelta | None = None) -> bool:
         """Take a permit, and return whether it was taken. The parameters are those of `Lock.acquire`.
 
         Raises
@@ -301,8 +308,8 @@ class RWLock:
         self,
         core: Core,
         name: Key,
-        ttl: float,
-        timeout: float | None,
+        ttl: float | timedelta,
+        timeout: float | timedelta | None,
         request_seconds: float,
         labels: Labels | None = None,
         held_locks: HeldLocks | None = None,
@@ -364,13 +371,13 @@ class RLock(_Lock):
 
     _state: Reentrance[Lock]
 
-    def __init__(self, state: Reentrance[Lock], timeout: float | None) -> None:
+    def __init__(self, state: Reentrance[Lock], timeout: float | timedelta | None) -> None:
         # Share the underlying lock's settings, acquisitions and scopes. Only `_block_timeout` is per object.
         vars(self).update(vars(state.lock))
         self._state = state
         self._block_timeout = lock_timeout(timeout, blocking=True)
 
-    def acquire(self, blocking: bool = True, timeout: float | None = None) -> bool:
+    def acquire(self, blocking: bool = True, timeout: float | timedelta | None = None) -> bool:
         """Acquire the lock, or acquire it once more if this thread owns it; return whether that succeeded.
 
         The parameters are those of `Lock.acquire`.

@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from datetime import timedelta
 
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import address as checked_address, text
@@ -31,15 +32,15 @@ class Members(Requester[Core]):
     ['memory'] memory
     """
 
-    def list(self, *, timeout: float | None = None) -> list[MemberInfo]:
+    def list(self, *, timeout: float | timedelta | None = None) -> list[MemberInfo]:
         """Return all members, as known to the member to which the client is connected."""
         return members_of(self._core.members(self._wait(timeout)))
 
-    def leader(self, *, timeout: float | None = None) -> MemberInfo | None:
+    def leader(self, *, timeout: float | timedelta | None = None) -> MemberInfo | None:
         """Return the leader; None if the member to which the client is connected knows of none."""
         return next((member for member in self.list(timeout=timeout) if member.leads), None)
 
-    def add(self, name: str, address: str, *, timeout: float | None = None) -> None:
+    def add(self, name: str, address: str, *, timeout: float | timedelta | None = None) -> None:
         """Add a member as an observer, which replicates all data but has no vote until `promote`.
 
         Parameters
@@ -49,7 +50,7 @@ class Members(Requester[Core]):
         address : str
             ``host:port`` where the new member already listens. Start it first, with this cluster's members as
             its `peers` and with an empty directory.
-        timeout : float, optional
+        timeout : float or timedelta, optional
             Seconds for the change.
 
         Raises
@@ -59,7 +60,7 @@ class Members(Requester[Core]):
         """
         self._change("add", text("name", name), checked_address("address", address), timeout=timeout)
 
-    def promote(self, name: MemberName, *, timeout: float | None = None) -> None:
+    def promote(self, name: MemberName, *, timeout: float | timedelta | None = None) -> None:
         """Turn an observer into a voter, as soon as its log has caught up with the leader's.
 
         Raises
@@ -71,11 +72,11 @@ class Members(Requester[Core]):
         """
         self._change("promote", name, timeout=timeout)
 
-    def demote(self, name: MemberName, *, timeout: float | None = None) -> None:
+    def demote(self, name: MemberName, *, timeout: float | timedelta | None = None) -> None:
         """Turn a voter into an observer. Like `remove`, raise `RequestError` if the majority would be lost."""
         self._change("demote", name, timeout=timeout)
 
-    def remove(self, name: MemberName, *, timeout: float | None = None) -> None:
+    def remove(self, name: MemberName, *, timeout: float | timedelta | None = None) -> None:
         """Remove a member from the cluster, whether it runs or not. Its name can then be used again.
 
         If the member is the leader, it is demoted first, so an error may leave it as an observer.
@@ -88,11 +89,13 @@ class Members(Requester[Core]):
         """
         self._change("remove", name, timeout=timeout)
 
-    def transfer(self, name: MemberName, *, timeout: float | None = None) -> None:
+    def transfer(self, name: MemberName, *, timeout: float | timedelta | None = None) -> None:
         """Transfer leadership to this voter, and return when it leads. Retries until `timeout` has passed."""
         self._change("transfer", name, timeout=timeout)
 
-    def _change(self, change: Change, name: MemberName, *more: str, timeout: float | None) -> None:
+    def _change(
+        self, change: Change, name: MemberName, *more: str, timeout: float | timedelta | None
+    ) -> None:
         """Make a change, and retry it while there is no leader or another change is in progress."""
         wait = self._wait(timeout)
         retries = Retries(change, wait)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
+
 from coterie._base.exports import public
 from coterie._cluster.client.loops import Core
 from coterie._cluster.client.steps import Conditional
@@ -29,7 +31,7 @@ class Transaction(Conditional[Core]):
     True False b'0'
     """
 
-    async def commit(self, *, timeout: float | None = None) -> TransactionResult:
+    async def commit(self, *, timeout: float | timedelta | None = None) -> TransactionResult:
         """Run the transaction, and return its result. A transaction may be committed several times.
 
         Raises

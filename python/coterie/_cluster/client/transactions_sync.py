@@ -3,6 +3,8 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
+
 from coterie._base.exports import public
 from coterie._cluster.client.cores import Core
 from coterie._cluster.client.steps import Conditional
@@ -27,7 +29,7 @@ class Transaction(Conditional[Core]):
     True False b'0'
     """
 
-    def commit(self, *, timeout: float | None = None) -> TransactionResult:
+    def commit(self, *, timeout: float | timedelta | None = None) -> TransactionResult:
         """Run the transaction, and return its result. A transaction may be committed several times.
 
         Raises

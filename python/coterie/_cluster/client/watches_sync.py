@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import time
+from datetime import timedelta
 from typing import Self
 
 from coterie._base.exports import public
@@ -47,7 +48,7 @@ class Watch(BaseWatch[WatchCore]):
             self._ready.extend(batch)
         return events_of([self._ready.popleft()])[0]
 
-    def next_batch(self, timeout: float | None = None) -> list[Event]:
+    def next_batch(self, timeout: float | timedelta | None = None) -> list[Event]:
         """Return all buffered events, or else the next batch; an empty list if `timeout` seconds pass first.
 
         The events of one revision always come together.

@@ -7,10 +7,12 @@ import functools
 import os
 import weakref
 from collections.abc import Awaitable, Callable, Iterable
+from datetime import timedelta
 from operator import methodcaller
 from typing import Any, Literal, ParamSpec, Self, TypeVar, cast, overload
 
 from coterie._base import simulated
+from coterie._base.durations import in_seconds
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import File, refused, text, whole_number
 from coterie._cluster.client.bases import Reentrance
@@ -63,8 +65,8 @@ _RECIPES = ("barrier", "cached", "counter", "object", "queue", "service")
 def connect(
     url: str | None = None,
     *,
-    timeout: float = DEFAULTS["timeout"],
-    grace: float | None = DEFAULTS["grace"],
+    timeout: float | timedelta = DEFAULTS["timeout"],
+    grace: float | timedelta | None = DEFAULTS["grace"],
     cluster: str = DEFAULTS["cluster"],
     secret: File | Literal[False] | None = None,
     tls: tuple[File, File, File] | None = None,
@@ -196,6 +198,8 @@ def connect(
     >>> asyncio.run(main())
     b'red' 3
     """
+    timeout = in_seconds(timeout)
+    grace = in_seconds(grace)
     origin = origin_for(Client, url, timeout=timeout, grace=grace, cluster=cluster, secret=secret, tls=tls)
     return open_client(origin)
 
@@ -315,7 +319,9 @@ class Client(BaseClient):
                 self._loop_hook = hook
                 connection.on_open()
 
-    def lock(self, name: Key, *, ttl: float = 10.0, timeout: float | None = None) -> Lock:
+    def lock(
+        self, name: Key, *, ttl: float | timedelta = 10.0, timeout: float | timedelta | None = None
+    ) -> Lock:
         """Return a cluster-wide lock.
 
         Parameters
@@ -341,7 +347,9 @@ class Client(BaseClient):
         """
         return Lock(self._core, name, ttl, timeout, self._timeout, self._labels, self._held_locks)
 
-    def rlock(self, name: Key, *, ttl: float = 10.0, timeout: float | None = None) -> RLock:
+    def rlock(
+        self, name: Key, *, ttl: float | timedelta = 10.0, timeout: float | timedelta | None = None
+    ) -> RLock:
         """Return a reentrant cluster-wide lock, which its owning task can acquire again.
 
         The parameters are those of `lock`. All objects that this client returns for the same name share one
@@ -352,7 +360,9 @@ class Client(BaseClient):
         with self._reentrances_lock:  # a weak dictionary's `setdefault` is not atomic
             return RLock(self._reentrances.setdefault(encoded(name), fresh), timeout)
 
-    def rwlock(self, name: Key, *, ttl: float = 10.0, timeout: float | None = None) -> RWLock:
+    def rwlock(
+        self, name: Key, *, ttl: float | timedelta = 10.0, timeout: float | timedelta | None = None
+    ) -> RWLock:
         """Return a cluster-wide read-write lock. Acquire it with `reading()` or `writing()`.
 
         The parameters are those of `lock`. Requests are served in order, so a reader that arrives after a
@@ -361,7 +371,12 @@ class Client(BaseClient):
         return RWLock(self._core, name, ttl, timeout, self._timeout, self._labels, self._held_locks)
 
     def semaphore(
-        self, name: Key, permits: int, *, ttl: float = 10.0, timeout: float | None = None
+        self,
+        name: Key,
+        permits: int,
+        *,
+        ttl: float | timedelta = 10.0,
+        timeout: float | timedelta | None = None,
     ) -> Semaphore:
         """Return a cluster-wide semaphore, which has up to `permits` holders at a time.
 
@@ -375,7 +390,7 @@ class Client(BaseClient):
         """
         return Semaphore(self._core, name, permits, ttl, timeout, self._timeout)
 
-    async def locks(self, prefix: Key = "", *, timeout: float | None = None) -> list[LockInfo]:
+    async def locks(self, prefix: Key = "", *, timeout: float | timedelta | None = None) -> list[LockInfo]:
         """Return the holders and waiters of the locks, semaphores and elections whose names start with `prefix`.
 
         The list is sorted by name, and then in the order of the requests. It is read at one revision. With roles,
@@ -402,7 +417,7 @@ class Client(BaseClient):
             )
         return lock_infos(await self.kv.range(QUEUES_PREFIX, timeout=timeout), encoded(prefix))
 
-    def election(self, name: Key, *, ttl: float = 10.0) -> Election:
+    def election(self, name: Key, *, ttl: float | timedelta = 10.0) -> Election:
         """Return a cluster-wide leader election. `ttl` is as for `lock`."""
         return Election(self._core, name, ttl, self._timeout)
 
@@ -560,7 +575,7 @@ class Client(BaseClient):
             self._counters[name] = await follower.open()
         return shared_object(follower, Source(self, methodcaller("counter", name)), linearizable=linearizable)
 
-    async def lease(self, ttl: float = 10.0, *, outlasts_outages: bool = False) -> KeyLease:
+    async def lease(self, ttl: float | timedelta = 10.0, *, outlasts_outages: bool = False) -> KeyLease:
         """Return a lease, which sets keys that are deleted when this process exits.
 
         Parameters
@@ -573,7 +588,7 @@ class Client(BaseClient):
         """
         return await open_lease(KeyLease, self._core, ttl, self._timeout, outlasts_outages=outlasts_outages)
 
-    async def service(self, name: str, *, ttl: float = 10.0) -> Service:
+    async def service(self, name: str, *, ttl: float | timedelta = 10.0) -> Service:
         """Return the addresses of the processes that offer a service. This process can register its own address.
 
         `ttl` is the number of seconds for which an address stays listed after its machine loses power or its
@@ -582,15 +597,17 @@ class Client(BaseClient):
         After the cluster is restored from a backup, ``coterie proxy`` keeps its old backends until the first server
         registers again. It then uses only the registered servers, so restart them all together.
         """
-        return Service(await ServiceFollower(self._context(), name, ttl, self._registered).follow())
+        return Service(
+            await ServiceFollower(self._context(), name, in_seconds(ttl), self._registered).follow()
+        )
 
     def queue(
         self,
         name: str,
         *,
         tries: int = 5,
-        ttl: float = 10.0,
-        retry_delays: Iterable[float] = (0, 0, 2, 8, 30, 120, 600),
+        ttl: float | timedelta = 10.0,
+        retry_delays: Iterable[float | timedelta] = (0, 0, 2, 8, 30, 120, 600),
     ) -> WorkQueue:
         """Return a work queue for consumers in several processes.
 
@@ -612,7 +629,7 @@ class Client(BaseClient):
         if not isinstance(retry_delays, Iterable):
             raise refused("retry_delays", retry_delays, "a list of seconds, such as [1, 10, 60]")
         # Reuse the object for the same name and settings, because each object costs a lease and a watch.
-        settings = tries, ttl, tuple(retry_delays)
+        settings = tries, in_seconds(ttl), tuple(map(in_seconds, retry_delays))
         with self._reentrances_lock:
             siblings = self._queues.setdefault(name, weakref.WeakValueDictionary())
             consumer = siblings.get(settings)
@@ -625,7 +642,7 @@ class Client(BaseClient):
                     at_fork(consumer, QueueConsumer._start_over, self._core)  # noqa: SLF001 - only for this hook
             return queue_of(consumer)
 
-    def barrier(self, name: str, parties: int, *, ttl: float = 10.0) -> ClusterBarrier:
+    def barrier(self, name: str, parties: int, *, ttl: float | timedelta = 10.0) -> ClusterBarrier:
         """Return a barrier, at which processes wait until `parties` of them have arrived. `ttl` is as for `lock`."""
         return ClusterBarrier(self._context(), name, parties, ttl)
 
@@ -633,8 +650,8 @@ class Client(BaseClient):
         self,
         name: str,
         *,
-        ttl: float,
-        stale: float = 0.0,
+        ttl: float | timedelta,
+        stale: float | timedelta = 0.0,
         budget: int | str = "64 MiB",
         ignore: Iterable[str] = (),
     ) -> Callable[[Callable[_P, Awaitable[_T]]], CachedFunction[_P, _T]]:
@@ -718,11 +735,11 @@ class Client(BaseClient):
             raise refused("kind", kind, " or ".join(map(repr, _RECIPES)))
         await self.kv.delete(prefix=prefix_of(kind, name))
 
-    async def status(self, *, timeout: float | None = None) -> Status:
+    async def status(self, *, timeout: float | timedelta | None = None) -> Status:
         """Return the status of the cluster, as seen from the member to which the client is connected."""
         return await self._context().status(self._wait(timeout))
 
-    async def compact(self, revision: int, *, timeout: float | None = None) -> None:
+    async def compact(self, revision: int, *, timeout: float | timedelta | None = None) -> None:
         """Discard the history before `revision`.
 
         The cluster also compacts automatically after an hour, or earlier if the history takes more than an
@@ -735,7 +752,7 @@ class Client(BaseClient):
         """
         await self._core.compact(whole_number("revision", revision, 1), self._wait(timeout))
 
-    async def disarm(self, *, timeout: float | None = None) -> None:
+    async def disarm(self, *, timeout: float | timedelta | None = None) -> None:
         """Clear the out-of-space alarm, so that a store that has reached its quota accepts new data again.
 
         A fully upgraded cluster does that by itself once it has enough room.

@@ -12,11 +12,13 @@ import subprocess
 import tempfile
 import time
 import weakref
+from datetime import timedelta
 from pathlib import Path
 from typing import IO, Any, Self, TypeAlias, cast
 
 from coterie import exceptions
 from coterie._base.address import split_host_port
+from coterie._base.durations import in_seconds
 from coterie._base.ports import free_ports, reserve
 from coterie._base.system import processes as system, refuse_on_windows
 from coterie._base.system.files import create_private_file, make_private_directory
@@ -54,7 +56,7 @@ class Cluster:
     processes : bool, default False
         Run each member in a child process, which exits with this process. By default, the members run in threads
         of this process.
-    timeout : float, default 10.0
+    timeout : float or timedelta, default 10.0
         Seconds within which a leader must be elected. Before that, each child process has 30 seconds to start.
     **settings
         Settings of each member; see `Member`. Here, `audit` names a directory, which gets one file for each member.
@@ -98,7 +100,7 @@ class Cluster:
         data_dir: str | os.PathLike[str] | None = None,
         *,
         processes: bool = False,
-        timeout: float = 10.0,
+        timeout: float | timedelta = 10.0,
         **settings: Any,
     ) -> None:
         members = whole_number("members", members, 1)
@@ -114,7 +116,7 @@ class Cluster:
         # Only this user may enter the directory, because it contains the members' secret.
         make_private_directory(self._directory)
         self.secret = _stored_secret(self._directory)
-        self._settings = settings
+        self._settings: dict[str, Any] = {name: in_seconds(value) for name, value in settings.items()}
         self.names = tuple(f"n{number}" for number in range(members))
         # Reserve the ports, or a cluster in another process might take that of a killed member.
         ports = contextlib.ExitStack()
@@ -171,12 +173,12 @@ class Cluster:
         }
         return terms[max(terms)] if terms else None
 
-    def wait_for_leader(self, timeout: float = 10.0) -> int:
+    def wait_for_leader(self, timeout: float | timedelta = 10.0) -> int:
         """Wait until a member leads, and return its number.
 
         Parameters
         ----------
-        timeout : float, default 10.0
+        timeout : float or timedelta, default 10.0
             Seconds to wait.
 
         Returns
@@ -189,7 +191,8 @@ class Cluster:
         UnavailableError
             No member leads after that time: too few members run, or they cannot reach each other.
         """
-        until = time.monotonic() + seconds("timeout", timeout, or_zero=True)
+        timeout = seconds("timeout", timeout, or_zero=True)
+        until = time.monotonic() + timeout
         while (leader := self.leader) is None:
             for member in filter(None, self._members):
                 member.check()  # the error of a failed member is more useful than a timeout
@@ -198,7 +201,7 @@ class Cluster:
             time.sleep(0.002)
         return leader
 
-    def connect(self, *, timeout: float = 5.0) -> Client:
+    def connect(self, *, timeout: float | timedelta = 5.0) -> Client:
         """Return a client of this cluster; see `coterie.connect`."""
         shared = {key: value for key, value in self._settings.items() if key in ("cluster", "grace", "tls")}
         return connect(self.url, timeout=timeout, secret=self.secret, **shared)

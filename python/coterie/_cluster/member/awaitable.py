@@ -8,6 +8,7 @@ import inspect
 import os
 import time
 from collections.abc import Generator
+from datetime import timedelta
 from typing import Any, Self
 
 from coterie._base.awaitables import POLL_INTERVAL, in_thread
@@ -100,9 +101,10 @@ class Member(Client):
         """The member's current role; see `coterie.Member.role`."""
         return self._started().role
 
-    async def wait_for_leader(self, timeout: float = 10.0) -> str:
+    async def wait_for_leader(self, timeout: float | timedelta = 10.0) -> str:
         """Wait until this member knows of a leader, and return its name. Raise `UnavailableError` after `timeout` seconds."""
-        until = time.monotonic() + seconds("timeout", timeout, or_zero=True)
+        timeout = seconds("timeout", timeout, or_zero=True)
+        until = time.monotonic() + timeout
         while True:
             try:
                 return self._started()._await_leader(0, timeout)  # noqa: SLF001 - this class wraps that one

@@ -5,9 +5,11 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Mapping
+from datetime import timedelta
 from pathlib import Path
 from typing import Literal
 
+from coterie._base.durations import in_seconds
 from coterie._base.file_locks import check_locks_are_shared
 from coterie._cluster.client.arguments import (
     File,
@@ -100,14 +102,14 @@ class Member(Client):
         connections and send commands on them.
     role : {"voter", "observer"}, default "voter"
         The member's role when it forms or joins the cluster; an observer replicates all data but does not vote.
-    timeout : float, default 5.0
+    timeout : float or timedelta, default 5.0
         Seconds that each request waits for a quorum.
-    election_timeout : float, default 0.3
+    election_timeout : float or timedelta, default 0.3
         Seconds that a follower waits for a silent leader before it starts an election. Each wait is randomly extended
         to up to twice this time. A leader that hears nothing from a majority for this time steps down.
-    heartbeat_interval : float, optional
+    heartbeat_interval : float or timedelta, optional
         Seconds between a leader's heartbeats; by default 0.05, or a third of `read_lease` if that is set.
-    read_lease : float, optional
+    read_lease : float or timedelta, optional
         Seconds for which followers promise not to elect another leader. Reads in the leader's process then need no
         response from other members. All members must have the same value. Their clocks need not show the same time,
         but must run at the same speed to within a tenth. After a crash, the election waits until the lease has expired.
@@ -232,12 +234,12 @@ class Member(Client):
         tls: tuple[File, File, File] | None = None,
         insecure: bool = False,
         role: Literal["voter", "observer"] = "voter",
-        timeout: float = 5.0,
-        election_timeout: float = 0.3,
-        heartbeat_interval: float | None = None,
-        read_lease: float | None = None,
-        grace: float | None = 0.03,
-        history: float | None = 3600.0,
+        timeout: float | timedelta = 5.0,
+        election_timeout: float | timedelta = 0.3,
+        heartbeat_interval: float | timedelta | None = None,
+        read_lease: float | timedelta | None = None,
+        grace: float | timedelta | None = 0.03,
+        history: float | timedelta | None = 3600.0,
         history_bytes: int | None = None,
         quota: int | None = None,
         segment_bytes: int = 64 << 20,
@@ -312,7 +314,7 @@ class Member(Client):
         self._member = MemberCore(config)
         # Fall back to `next_secret`, because the leader may already have switched to it and reject the old secret.
         fallback = [] if next_secret is None else [dialer._replace(secret=next_secret, tls=None)]
-        runtime = MemberRuntime(self._member, grace, [dialer, *fallback])
+        runtime = MemberRuntime(self._member, in_seconds(grace), [dialer, *fallback])
         self._runtime = runtime
         super().__init__(f"member:{name}", runtime.client, timeout)
         keep_with_core(self, self._core)
@@ -353,12 +355,12 @@ class Member(Client):
         """``"leader"``, ``"follower"``, ``"candidate"``, ``"observer"``, or ``"waiting"`` for its peers."""
         return self._status()["role"]
 
-    def wait_for_leader(self, timeout: float = 10.0) -> str:
+    def wait_for_leader(self, timeout: float | timedelta = 10.0) -> str:
         """Wait until this member knows a leader and has finished joining. Return the leader's name.
 
         Parameters
         ----------
-        timeout : float, default 10.0
+        timeout : float or timedelta, default 10.0
             Seconds to wait.
 
         Raises
@@ -369,7 +371,8 @@ class Member(Client):
             The member cannot join and has stopped. The cluster refused it, a member with the same name is running,
             or the directory belongs to another cluster.
         """
-        return self._await_leader(time.monotonic() + seconds("timeout", timeout, or_zero=True), timeout)
+        timeout = seconds("timeout", timeout, or_zero=True)
+        return self._await_leader(time.monotonic() + timeout, timeout)
 
     def _await_leader(self, until: float, timeout: float) -> str:
         """Wait for a leader until a time. `timeout` is the caller's whole wait, for the error message."""
@@ -390,7 +393,7 @@ class Member(Client):
 
     # Membership changes
 
-    def add(self, name: str, address: str, *, timeout: float | None = None) -> None:
+    def add(self, name: str, address: str, *, timeout: float | timedelta | None = None) -> None:
         """Add a member as an observer, which replicates all data but has no vote until `promote`.
 
         The new member must already listen at `address`. See `coterie.client.Members.add` for the details.
@@ -415,19 +418,19 @@ class Member(Client):
         """
         self.members.add(name, address, timeout=timeout)
 
-    def promote(self, name: str, *, timeout: float | None = None) -> None:
+    def promote(self, name: str, *, timeout: float | timedelta | None = None) -> None:
         """Turn an observer into a voter, once it has caught up; see `coterie.client.Members.promote`."""
         self.members.promote(name, timeout=timeout)
 
-    def demote(self, name: str, *, timeout: float | None = None) -> None:
+    def demote(self, name: str, *, timeout: float | timedelta | None = None) -> None:
         """Turn a voter into an observer."""
         self.members.demote(name, timeout=timeout)
 
-    def remove(self, name: str, *, timeout: float | None = None) -> None:
+    def remove(self, name: str, *, timeout: float | timedelta | None = None) -> None:
         """Remove this or another member from the cluster, even if that member is stopped."""
         self.members.remove(name, timeout=timeout)
 
-    def transfer(self, name: str, *, timeout: float | None = None) -> None:
+    def transfer(self, name: str, *, timeout: float | timedelta | None = None) -> None:
         """Transfer leadership to another voter."""
         self.members.transfer(name, timeout=timeout)
 

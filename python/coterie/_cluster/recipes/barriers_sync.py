@@ -7,6 +7,7 @@ import functools
 import json
 import time
 import uuid
+from datetime import timedelta
 
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import wait_timeout
@@ -35,14 +36,14 @@ class ClusterBarrier(Uncopied):
     0
     """
 
-    def __init__(self, context: Context, name: str, parties: int, ttl: float) -> None:
+    def __init__(self, context: Context, name: str, parties: int, ttl: float | timedelta) -> None:
         self._arrivals = Arrivals(name, parties)
         self._ttl = checked_ttl(ttl)
         self._follower = Follower(context, self._arrivals.prefix, self._arrivals)
         self._kv = context.kv
         self._beginning = Mutex()
 
-    def wait(self, *, timeout: float | None = None) -> int:
+    def wait(self, *, timeout: float | timedelta | None = None) -> int:
         """Wait until all parties have arrived, and return the caller's position among them, starting at 0.
 
         Raises

@@ -6,6 +6,7 @@ from __future__ import annotations
 import contextlib
 import weakref
 from collections.abc import Callable
+from datetime import timedelta
 from typing import Any, NamedTuple, Self, TypeVarTuple, cast
 
 from coterie._base.former import keep_pickled_paths
@@ -148,7 +149,7 @@ class Follower(LocalCopy):
             self.fail(failure or StoppedError("the client is closed"))
         return self.failure is None
 
-    def wait(self, revision: int, timeout: float | None = None) -> None:
+    def wait(self, revision: int, timeout: float | timedelta | None = None) -> None:
         """Wait until the copy contains all changes up to a revision."""
         wait = request_timeout(timeout, self.timeout)
         if not self.wait_until(lambda: self.revision >= revision, min(wait, _SOON)):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
+
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import whole_number
 from coterie._cluster.client.holds import shown
@@ -37,7 +39,7 @@ class Mirror(MirrorMapping, Closing):
 
     _follower: Follower
 
-    async def wait(self, revision: int, *, timeout: float | None = None) -> None:
+    async def wait(self, revision: int, *, timeout: float | timedelta | None = None) -> None:
         """Wait until this copy contains all changes up to `revision`, such as the result of `kv.put`.
 
         Raises

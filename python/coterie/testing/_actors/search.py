@@ -11,6 +11,7 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from datetime import timedelta
 from typing import Any, overload
 
 from coterie._cluster.client.arguments import refused, seconds as checked_seconds
@@ -53,11 +54,11 @@ def actors(
     *,
     seeds: int | Iterable[int] = ...,
     faults: Collection[FaultKind] = ...,
-    seconds: float = ...,
-    shrink: float = ...,
+    seconds: float | timedelta = ...,
+    shrink: float | timedelta = ...,
     interruptible: Collection[str] = ...,
     setup: Sequence[Callable[..., object]] | Callable[..., object] = ...,
-    pause: float | None = ...,
+    pause: float | timedelta | None = ...,
     atomic: Collection[Callable[..., object] | str] = ...,
     accept: Collection[Reason] = ...,
 ) -> Callable[[_Test], Callable[..., None]]: ...
@@ -67,11 +68,11 @@ def actors(
     *,
     seeds: int | Iterable[int] = _SEEDS,
     faults: Collection[FaultKind] = KINDS,
-    seconds: float = 600.0,
-    shrink: float = SHRINK,
+    seconds: float | timedelta = 600.0,
+    shrink: float | timedelta = SHRINK,
     interruptible: Collection[str] = (),
     setup: Sequence[Callable[..., object]] | Callable[..., object] = (),
-    pause: float | None = None,
+    pause: float | timedelta | None = None,
     atomic: Collection[Callable[..., object] | str] = (),
     accept: Collection[Reason] = (),
 ) -> object:

@@ -9,6 +9,7 @@ import os
 import threading
 from collections import Counter
 from collections.abc import Callable
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Literal
 
 from coterie._base.borrowed import stdlib
@@ -203,14 +204,16 @@ class Actor:
         if self.state != "running":
             self._begin(0)
 
-    def pause(self, seconds: float) -> None:
+    def pause(self, seconds: float | timedelta) -> None:
         """Stop the actor for some seconds. It renews no lease, and does not notice the pause."""
-        self._simulation.pause(self._life, checked_seconds("seconds", seconds))
+        seconds = checked_seconds("seconds", seconds)
+        self._simulation.pause(self._life, seconds)
         self._note(f"IS PAUSED for {seconds:g} s", ("paused", seconds))
 
-    def disconnect(self, seconds: float) -> None:
+    def disconnect(self, seconds: float | timedelta) -> None:
         """Cut the actor off from the cluster for some seconds."""
-        self._simulation.disconnect(self._life, checked_seconds("seconds", seconds))
+        seconds = checked_seconds("seconds", seconds)
+        self._simulation.disconnect(self._life, seconds)
         self._note(f"IS CUT OFF for {seconds:g} s", ("cut off", seconds))
 
     def _note(self, text: str, effect: Effect) -> None:
@@ -331,7 +334,7 @@ class ActorWorld:
         async with interface_async.connect() as client:
             return await function(*(client if each is self.client else each for each in args))
 
-    def run(self, seconds: float | None = None) -> None:
+    def run(self, seconds: float | timedelta | None = None) -> None:
         """Run the actors for some simulated seconds; by default, until all that are no daemons have ended.
 
         Raises
@@ -354,7 +357,9 @@ class ActorWorld:
     def _have_ended(self) -> bool:
         return all(actor.state != "running" or actor._is_daemon for actor in self._actors)  # noqa: SLF001 - as above
 
-    def run_until(self, predicate: Callable[[ActorWorld], object], seconds: float = 300.0) -> bool:
+    def run_until(
+        self, predicate: Callable[[ActorWorld], object], seconds: float | timedelta = 300.0
+    ) -> bool:
         """Run the actors until a function of the world is true, for at most `seconds`. Return whether it became true.
 
         The function is called after each step.

@@ -10,6 +10,7 @@ import json
 import os
 import time
 from collections.abc import Callable, Iterable
+from datetime import timedelta
 from typing import Any
 
 from coterie._base.former import keep_pickled_paths
@@ -50,7 +51,12 @@ _Compute = Callable[[], None]
 
 
 def cached(
-    client: BaseClient, name: str, ttl: float, stale: float, budget: int | str, ignore: Iterable[str]
+    client: BaseClient,
+    name: str,
+    ttl: float | timedelta,
+    stale: float | timedelta,
+    budget: int | str,
+    ignore: Iterable[str],
 ) -> Callable[[_Function], Any]:
     """Return the decorator for `Client.cached`."""
     prefix = prefix_of("cached", name)

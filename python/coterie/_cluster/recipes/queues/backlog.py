@@ -12,6 +12,7 @@ import os
 import time
 import uuid
 from collections.abc import Iterable
+from datetime import timedelta
 from math import inf, isfinite
 from typing import NamedTuple, TypeVar
 
@@ -128,14 +129,14 @@ class Return(NamedTuple):
     has_failed: bool = False
 
 
-def checked_delay(name: str, value: float) -> float:
+def checked_delay(name: str, value: float | timedelta) -> float:
     """Return a finite number of seconds, 0 or more."""
     if not isfinite(number := seconds(name, value, or_zero=True)):
         raise refused(name, value, "a number of seconds")
     return number
 
 
-def due_after(delay: float) -> float:
+def due_after(delay: float | timedelta) -> float:
     """Return the time at which an item with a delay may be taken."""
     # Without a delay no time is stored, so that a consumer whose clock is behind need not wait.
     return time.time() + checked if (checked := checked_delay("delay", delay)) else 0.0
@@ -156,7 +157,7 @@ class Retries:
         self.tries = whole_number("tries", tries, 1)
         self._delays = [checked_delay("retry_delays", delay) for delay in delays] or [0.0]
 
-    def after_failure(self, item: StoredItem, reason: str, delay: float | None = None) -> Return:
+    def after_failure(self, item: StoredItem, reason: str, delay: float | timedelta | None = None) -> Return:
         """Return a taken item as it is after a try that has failed."""
         if delay is None:
             delay = self._delays[min(item.tries, len(self._delays)) - 1]
@@ -190,7 +191,7 @@ class Layout:
         """Return the prefix shared by all items that were put with this `key` argument."""
         return self.items + hashlib.sha256(text("key", key).encode()).hexdigest()[:32].encode()
 
-    def new_item(self, value: Value, priority: int, delay: float, group: bytes) -> StoredItem:
+    def new_item(self, value: Value, priority: int, delay: float | timedelta, group: bytes) -> StoredItem:
         """Build an item from the arguments of `put`. `group` is empty if `put` was called without a key."""
         due = 0.0 if type(delay) is float and not delay else due_after(delay)
         if not isinstance(value, (str, bytes, bytearray, memoryview)):

@@ -18,6 +18,7 @@ import queue
 import time
 import weakref
 from collections.abc import Callable, Sequence
+from datetime import timedelta
 from math import inf
 from typing import TypeVar
 
@@ -119,7 +120,9 @@ class QueueConsumer(Uncopied):
 
     # Taking an item
 
-    async def get(self, timeout: float | None, wrap: Callable[[QueueConsumer, StoredItem], _Item]) -> _Item:
+    async def get(
+        self, timeout: float | timedelta | None, wrap: Callable[[QueueConsumer, StoredItem], _Item]
+    ) -> _Item:
         """Take the next item, and return `wrap(self, item)`.
 
         The item is wrapped at once, because only the wrapper gives it back if this call is then interrupted.

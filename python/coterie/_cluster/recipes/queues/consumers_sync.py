@@ -19,6 +19,7 @@ import queue
 import time
 import weakref
 from collections.abc import Callable, Sequence
+from datetime import timedelta
 from math import inf
 from typing import TypeVar
 
@@ -120,7 +121,9 @@ class QueueConsumer(Uncopied):
 
     # Taking an item
 
-    def get(self, timeout: float | None, wrap: Callable[[QueueConsumer, StoredItem], _Item]) -> _Item:
+    def get(
+        self, timeout: float | timedelta | None, wrap: Callable[[QueueConsumer, StoredItem], _Item]
+    ) -> _Item:
         """Take the next item, and return `wrap(self, item)`.
 
         The item is wrapped at once, because only the wrapper gives it back if this call is then interrupted.

@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from datetime import timedelta
 
 from coterie._cluster.client.arguments import check_not_applying
 from coterie._cluster.client.contexts_sync import Context
@@ -35,7 +36,9 @@ class Producer:
         """Raise the exception that `put` would raise for any item."""
         check_usable(self._context)
 
-    def put(self, value: Value, priority: int = 0, delay: float = 0.0, key: str | None = None) -> bytes:
+    def put(
+        self, value: Value, priority: int = 0, delay: float | timedelta = 0.0, key: str | None = None
+    ) -> bytes:
         """Add an item and return its name. If an item with the same `key` is waiting, return that item's name."""
         check_usable(self._context)
         group = b"" if key is None else self._keys.group(key)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import weakref
+from datetime import timedelta
 from typing import Self
 
 from coterie._base import simulated
@@ -71,7 +72,7 @@ class WorkItem(TakenItem):
         """
         await self._end(None)
 
-    async def give_back(self, *, delay: float | None = None, reason: str = "given back") -> None:
+    async def give_back(self, *, delay: float | timedelta | None = None, reason: str = "given back") -> None:
         """Return the item to its position in the queue. After its last try, it moves to the failures instead.
 
         Parameters
@@ -83,7 +84,7 @@ class WorkItem(TakenItem):
         """
         await self._end(self._queue.retries.after_failure(self._stored, text("reason", reason), delay))
 
-    async def postpone(self, delay: float) -> None:
+    async def postpone(self, delay: float | timedelta) -> None:
         """Return the item to the queue for `delay` seconds, without using up a try.
 
         Examples
@@ -184,7 +185,7 @@ class WorkQueue(Uncopied, Closing):
         self._keys = follower.keys
 
     async def put(
-        self, value: Value, *, priority: int = 0, delay: float = 0.0, key: str | None = None
+        self, value: Value, *, priority: int = 0, delay: float | timedelta = 0.0, key: str | None = None
     ) -> None:
         """Add an item to the queue.
 
@@ -237,7 +238,7 @@ class WorkQueue(Uncopied, Closing):
         failed = await self._kv.count(self._keys.failed)
         return {"waiting": max(await self.qsize() - running, 0), "running": running, "failed": failed}
 
-    async def get(self, *, timeout: float | None = None) -> WorkItem:
+    async def get(self, *, timeout: float | timedelta | None = None) -> WorkItem:
         """Take the next item, waiting until one is available.
 
         Even with ``timeout=0``, the call sees every item that its own client has put. A canceled call takes

@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import weakref
+from datetime import timedelta
 from typing import Self
 
 from coterie._base import simulated
@@ -69,7 +70,7 @@ class WorkItem(TakenItem):
         """
         self._end(None)
 
-    def give_back(self, *, delay: float | None = None, reason: str = "given back") -> None:
+    def give_back(self, *, delay: float | timedelta | None = None, reason: str = "given back") -> None:
         """Return the item to its position in the queue. After its last try, it moves to the failures instead.
 
         Parameters
@@ -81,7 +82,7 @@ class WorkItem(TakenItem):
         """
         self._end(self._queue.retries.after_failure(self._stored, text("reason", reason), delay))
 
-    def postpone(self, delay: float) -> None:
+    def postpone(self, delay: float | timedelta) -> None:
         """Return the item to the queue for `delay` seconds, without using up a try.
 
         Examples
@@ -175,7 +176,9 @@ class WorkQueue(Uncopied, Closing):
         self._kv = follower.context.kv
         self._keys = follower.keys
 
-    def put(self, value: Value, *, priority: int = 0, delay: float = 0.0, key: str | None = None) -> None:
+    def put(
+        self, value: Value, *, priority: int = 0, delay: float | timedelta = 0.0, key: str | None = None
+    ) -> None:
         """Add an item to the queue.
 
         Parameters
@@ -224,7 +227,7 @@ class WorkQueue(Uncopied, Closing):
         failed = self._kv.count(self._keys.failed)
         return {"waiting": max(self.qsize() - running, 0), "running": running, "failed": failed}
 
-    def get(self, *, timeout: float | None = None) -> WorkItem:
+    def get(self, *, timeout: float | timedelta | None = None) -> WorkItem:
         """Take the next item, waiting until one is available.
 
         Even with ``timeout=0``, the call sees every item that its own client has put. A canceled call takes

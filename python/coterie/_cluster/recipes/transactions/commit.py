@@ -6,9 +6,11 @@ import contextlib
 import logging
 import weakref
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from datetime import timedelta
 from functools import partial
 from typing import Any
 
+from coterie._base.durations import in_seconds
 from coterie._base.message_thread import MessageThread, wait_for_late_threads
 from coterie._coterie import TextbookCommit
 from coterie.exceptions import ConfigError, UndeliveredDecisionError
@@ -20,7 +22,7 @@ _log = logging.getLogger("coterie.commit")
 
 
 def two_phase_commit(
-    coordinator: Any, participants: Iterable[object], *, timeout: float | None = None
+    coordinator: Any, participants: Iterable[object], *, timeout: float | timedelta | None = None
 ) -> bool:
     """Run a two-phase commit: either all participants commit, or all abort.
 
@@ -37,7 +39,7 @@ def two_phase_commit(
         answers than participants, all of them must agree.
     participants : iterable
         Objects of any type.
-    timeout : float, optional
+    timeout : float or timedelta, optional
         Seconds that each ``send()`` and ``receive_all()`` may take. Each participant then gets its messages in a
         thread of its own, which cannot use the caller's `sqlite3` or thread-local connections. By default
         they run in the caller's thread, for as long as they take.
@@ -77,11 +79,11 @@ def two_phase_commit(
     >>> rooms[0].told
     ['prepare', 'commit', 'prepare', 'abort']
     """
-    return _decide(coordinator, list(participants), timeout, three_phases=False)
+    return _decide(coordinator, list(participants), in_seconds(timeout), three_phases=False)
 
 
 def three_phase_commit(
-    coordinator: Any, participants: Iterable[object], *, timeout: float | None = None
+    coordinator: Any, participants: Iterable[object], *, timeout: float | timedelta | None = None
 ) -> bool:
     """Run a three-phase commit: :func:`two_phase_commit` plus a phase that announces that all are ready.
 
@@ -95,7 +97,7 @@ def three_phase_commit(
         See :func:`two_phase_commit`.
     participants : iterable
         Objects of any type.
-    timeout : float, optional
+    timeout : float or timedelta, optional
         Seconds that each ``send()`` and ``receive_all()`` may take.
 
     Returns
@@ -118,7 +120,7 @@ def three_phase_commit(
     >>> rooms[0].told
     ['prepare', 'query', 'commit']
     """
-    return _decide(coordinator, list(participants), timeout, three_phases=True)
+    return _decide(coordinator, list(participants), in_seconds(timeout), three_phases=True)
 
 
 def _decide(

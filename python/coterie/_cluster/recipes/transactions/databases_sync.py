@@ -11,6 +11,7 @@ import uuid
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
+from datetime import timedelta
 from functools import partial
 from typing import Self
 
@@ -149,7 +150,9 @@ def _cluster_of(context: Context) -> str:
 
 
 @public("coterie")
-def transaction(client: BaseClient, *connections: object, timeout: float = 30.0) -> DatabaseTransaction:
+def transaction(
+    client: BaseClient, *connections: object, timeout: float | timedelta = 30.0
+) -> DatabaseTransaction:
     """Change several databases atomically: either all of them commit or none does.
 
     Use the connections in the ``with`` block as usual, but do not call `commit` or `rollback`, and do not run
@@ -209,7 +212,9 @@ def transaction(client: BaseClient, *connections: object, timeout: float = 30.0)
 
 
 @public("coterie")
-def recover(client: BaseClient, *connections: object, timeout: float = 60.0) -> list[RecoveredPart]:
+def recover(
+    client: BaseClient, *connections: object, timeout: float | timedelta = 60.0
+) -> list[RecoveredPart]:
     """Commit or roll back the transactions that dead processes have left prepared, as the cluster decided.
 
     Any process can call this function at any time, even while the cluster's store is full. Concurrent calls
@@ -416,7 +421,9 @@ class DatabaseTransaction:
     coterie.exceptions.ConfigError: 'no connection' has no two-phase methods (PEP 249: tpc_begin and others)
     """
 
-    def __init__(self, client: BaseClient, connections: tuple[object, ...], timeout: float) -> None:
+    def __init__(
+        self, client: BaseClient, connections: tuple[object, ...], timeout: float | timedelta
+    ) -> None:
         self._parts = _parts_of(client, connections)
         self._client = client
         self._timeout = seconds("timeout", timeout)

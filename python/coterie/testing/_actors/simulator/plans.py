@@ -8,6 +8,7 @@ from collections.abc import Collection, Hashable, Iterable, Sequence
 from dataclasses import dataclass, fields
 from typing import Literal, NamedTuple, Protocol, TypeVar
 
+from coterie._base.durations import store_in_seconds
 from coterie._base.exports import public
 from coterie.exceptions import ConfigError
 from coterie.testing._actors.simulator.events import Site
@@ -72,6 +73,7 @@ class ActorFault:
     turns: int = 0
 
     def __post_init__(self) -> None:
+        store_in_seconds(self, "seconds")
         if self.kind not in (*KINDS, "switch"):
             raise ConfigError(f"kind is {self.kind!r}; it must be one of {[*KINDS, 'switch']}")
 
