@@ -24,6 +24,7 @@ mod logger;
 mod pool;
 mod routing;
 mod system;
+mod tagged_json;
 mod textbook;
 mod textbook_ledger;
 mod textbook_paxos;
@@ -77,6 +78,8 @@ mod _coterie {
     use super::routing::balance::{PyBalancer, PyLease, PyProxy};
     #[pymodule_export]
     use super::routing::ring::PyRing;
+    #[pymodule_export]
+    use super::tagged_json::tagged_json;
     #[pymodule_export]
     use super::textbook::{
         TextbookCommit, TextbookElection, TextbookReplication, textbook_receive, textbook_write,

@@ -57,3 +57,39 @@ def test_workers_of_both_versions_share_the_jobs_and_the_schedule(tmp_path, monk
         eventually(lambda: not tasks.queue.qsize())
     assert (numbers, set(versions)) == (tuple(range(20)) * 2, {False, True})
     assert (tmp_path / "ticks").read_text() == "x"
+
+
+ECHO = """
+from coterie.tasks import Tasks
+
+tasks = Tasks("shop", tries=1)
+
+@tasks.task
+def pair(value):
+    return repr(value), 1
+"""
+
+
+def test_no_version_misreads_a_value_of_the_other(tmp_path, monkeypatch):
+    (tmp_path / "shop.py").write_text(ECHO)
+    monkeypatch.chdir(tmp_path)
+    release = os.environ["COTERIE_PYTHON_BEFORE"]
+
+    def in_release(*words):
+        environment = os.environ | {"PYTHONPATH": ""}
+        return subprocess.run([release, *words], env=environment, text=True, capture_output=True, check=False)
+
+    with coterie.Member("a", listen="127.0.0.1:0", data_dir="data") as member:
+        monkeypatch.setenv("COTERIE_URL", member.url)
+        tasks = Tasks("shop", member)
+        pair = tasks.task(lambda value: (repr(value), 1), name="pair")
+        typed, plain = pair.enqueue({7: (30,)}), pair.enqueue([7])
+        worker = in_release("-m", "coterie", "worker", "shop", "--burst", "--concurrency=1")
+        assert "jobs wait for another worker" in worker.stderr
+        assert (typed.status(), plain.status()) == ("waiting", "done")
+        old = in_release("-c", "import shop; print(shop.pair.enqueue([7]).id)").stdout.strip()
+        eventually(lambda: tasks.drain() or typed.status() == "done")
+        assert typed.result(timeout=0) == ("{7: (30,)}", 1)
+        read = "import shop, sys; print(shop.tasks.job(sys.argv[1]).result())"
+        assert in_release("-c", read, old).stdout == "['[7]', 1]\n"
+        assert "JSONDecodeError" in in_release("-c", read, typed.id).stderr

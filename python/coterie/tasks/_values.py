@@ -1,0 +1,148 @@
+"""How arguments and results are stored: as JSON, with tags for the types that JSON lacks.
+
+A tag is an object with one key that begins with a tilde, such as ``{"~tuple": [1, 2]}``. A dict of that shape, or with
+a key that is not a string, is stored as ``{"~dict": [key, value, key, value]}``.
+
+Release 0.9.0 knows no tags. So that it never takes one for a dict:
+
+- A job with tags has a suffix in its task's name. An old worker does not know that task, and leaves the job to another.
+- A result with tags has a prefix that is not JSON.
+- A job without ``"format"`` gets no tags in its result, because 0.9.0 has enqueued it and may be waiting for it.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import json
+from collections.abc import Callable, Sequence
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from typing import Any
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+from coterie._coterie import tagged_json
+
+_FORMAT = 2
+_TAGGED_JOB = b'{"tagged": true, '
+_TAGGED_TASK = " (for workers newer than 0.9.0)"
+_TAGGED_RESULT = b"for clients newer than 0.9.0: "
+_JOB_TYPES = str, list, dict
+_ENCODER = json.JSONEncoder(ensure_ascii=False)
+
+
+def encode_job(task: str, args: Sequence[object], kwargs: dict[str, object]) -> bytes:
+    """Return the value of a job's queue item. Raise `TypeError` or `ValueError` for an argument that cannot be stored."""
+    job, has_tags = tagged_json({"task": task, "args": [*args], "kwargs": kwargs, "format": _FORMAT}, _tag)
+    if not has_tags:
+        return job
+    rest = job[job.index(b', "args": ') :]  # the name cannot contain this, because its quotes are escaped
+    return b'%b"task": %b%b' % (_TAGGED_JOB, to_json(task + _TAGGED_TASK), rest)
+
+
+def decoded(value: bytes) -> dict[str, Any]:
+    """Return the job in the value of a queue item. Raise `ValueError` if `Task.enqueue` did not write it."""
+    has_tags = value.startswith(_TAGGED_JOB)
+    job = _from_json(value, _TAG_DECODER if has_tags else _DECODER)
+    if (
+        not isinstance(job, dict)
+        or (type(job.get("task")), type(job.get("args")), type(job.get("kwargs"))) != _JOB_TYPES
+    ):
+        raise ValueError("it lacks a task or its arguments")
+    if has_tags:
+        job["task"] = job["task"].removesuffix(_TAGGED_TASK)
+    return job
+
+
+def encode_result(value: object) -> bytes:
+    """Return a result as it is stored, or raise `TypeError` or `ValueError`."""
+    result, has_tags = tagged_json(value, _tag)
+    return _TAGGED_RESULT + result if has_tags else result
+
+
+def decode_result(result: bytes) -> object:
+    """Return the value that `encode_result` or `to_json` has encoded."""
+    decoder = _TAG_DECODER if result.startswith(_TAGGED_RESULT) else _DECODER
+    return _from_json(result.removeprefix(_TAGGED_RESULT), decoder)
+
+
+def with_tags(value: object) -> Any:
+    """Return a value in JSON's types alone."""
+    return json.loads(tagged_json(value, _tag)[0])
+
+
+def to_json(value: object) -> bytes:
+    """Return JSON without tags, in UTF-8. Only a lone surrogate, as in an undecodable file name, is escaped."""
+    if value is None or type(value) is int:  # the encoder takes long to start
+        return b"null" if value is None else b"%d" % value
+    return _ENCODER.encode(value).encode(errors="backslashreplace")
+
+
+def _from_json(value: bytes, decoder: json.JSONDecoder) -> object:
+    """Do as `json.loads` does. For what this module writes, skip its search for the encoding and for white space."""
+    with contextlib.suppress(ValueError):
+        result, end = decoder.raw_decode(text := value.decode())
+        if end == len(text):
+            return result
+    return json.loads(value, object_hook=decoder.object_hook)
+
+
+def _tag(value: Any) -> tuple[str, object]:
+    """Return the name and the content of a value's tag. A subclass gets that of its base type."""
+    for kind in type(value).__mro__:
+        if kind in _WRITERS:
+            return kind.__name__.lower(), _WRITERS[kind](value)
+    raise TypeError(
+        f"a job cannot carry a value of type {type(value).__qualname__}: convert it to None, a number, "
+        "a str, bytes, a list, tuple, set or dict, a UUID, a Decimal, or a type of the datetime module"
+    )
+
+
+def _write_clock(kind: type[Any], value: datetime | time) -> list[object]:
+    """Keep the name of a `ZoneInfo`, on which later arithmetic depends. Of any other time zone, keep the offset."""
+    zone = value.tzinfo.key if isinstance(value.tzinfo, ZoneInfo) else None
+    value.utcoffset()  # pandas's NaT raises here, and would otherwise arrive as the year 1
+    return [kind.isoformat(value), value.fold, zone]
+
+
+def _read_clock(kind: type[Any], text: str, fold: int, zone: str | None) -> object:
+    value = kind.fromisoformat(text)
+    return value.replace(fold=fold, tzinfo=value.tzinfo if zone is None else ZoneInfo(zone))
+
+
+def _untag(content: dict[str, Any]) -> object:
+    if len(content) != 1 or not (key := next(iter(content))).startswith("~"):
+        return content
+    try:
+        return _READERS[key[1:]](content[key])
+    except (ArithmeticError, AttributeError, LookupError, OSError, TypeError, ValueError) as error:
+        raise ValueError(f"a value with the tag {key!r} cannot be read here: {error!r}") from error
+
+
+_WRITERS: dict[type, Callable[[Any], object]] = {
+    set: list,
+    frozenset: list,
+    bytes: lambda value: base64.b64encode(value).decode(),
+    UUID: UUID.__str__,
+    Decimal: Decimal.__str__,
+    date: date.isoformat,
+    datetime: lambda value: _write_clock(datetime, value),
+    time: lambda value: _write_clock(time, value),
+    timedelta: lambda value: [value.days, value.seconds, value.microseconds],
+}
+_READERS: dict[str, Callable[[Any], object]] = {
+    "tuple": tuple,
+    "dict": lambda flat: dict(zip(flat[::2], flat[1::2], strict=True)),
+    "set": set,
+    "frozenset": frozenset,
+    "bytes": lambda text: base64.b64decode(text, validate=True),
+    "uuid": UUID,
+    "decimal": Decimal,
+    "date": date.fromisoformat,
+    "datetime": lambda parts: _read_clock(datetime, *parts),
+    "time": lambda parts: _read_clock(time, *parts),
+    "timedelta": lambda parts: timedelta(*parts),
+}
+_DECODER = json.JSONDecoder()
+_TAG_DECODER = json.JSONDecoder(object_hook=_untag)

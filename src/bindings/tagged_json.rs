@@ -1,0 +1,137 @@
+//! Writes the values of jobs as JSON with tags. `coterie.tasks._values` describes the format, and reads it.
+//!
+//! Python's encoder cannot do this: it turns tuples into lists and keys into strings before any hook sees them.
+
+use std::io::Write;
+
+use coterie_macros::shielded;
+use pyo3::exceptions::PyValueError;
+use pyo3::intern;
+use pyo3::prelude::*;
+use pyo3::types::{PyBool, PyBytes, PyDict, PyFloat, PyInt, PyList, PyString, PyTuple};
+
+/// Python 3.11 reads JSON within its recursion limit of 1,000, which includes the frames of the caller.
+const DEPTH_MAX: usize = 800;
+
+/// Return a value as JSON, and whether that has tags.
+///
+/// `tag` is called with each value that is not None, a number, a string, a list, a tuple or a dict. It returns the name
+/// of a tag, and its content.
+#[shielded]
+#[pyfunction]
+pub(crate) fn tagged_json<'py>(
+    value: &Bound<'py, PyAny>,
+    tag: &Bound<'py, PyAny>,
+) -> PyResult<(Bound<'py, PyBytes>, bool)> {
+    let mut writer = Writer { json: Vec::with_capacity(256), has_tags: false, tag };
+    writer.value(value, 0)?;
+    Ok((PyBytes::new(value.py(), &writer.json), writer.has_tags))
+}
+
+struct Writer<'a, 'py> {
+    json: Vec<u8>,
+    has_tags: bool,
+    tag: &'a Bound<'py, PyAny>,
+}
+
+impl<'py> Writer<'_, 'py> {
+    fn value(&mut self, value: &Bound<'py, PyAny>, depth: usize) -> PyResult<()> {
+        if let Ok(text) = value.cast::<PyString>() {
+            self.text(text)
+        } else if value.is_none() {
+            self.put(b"null")
+        } else if let Ok(truth) = value.cast::<PyBool>() {
+            self.put(if truth.is_true() { b"true" } else { b"false" })
+        } else if let Ok(number) = value.cast::<PyInt>() {
+            self.integer(number)
+        } else if depth >= DEPTH_MAX {
+            Err(PyValueError::new_err("a value contains itself, or is nested too deeply"))
+        } else if let Ok(list) = value.cast::<PyList>() {
+            self.array(list.iter(), depth + 1)
+        } else if let Ok(dict) = value.cast::<PyDict>() {
+            self.dict(dict, depth + 1)
+        } else if let Ok(tuple) = value.cast::<PyTuple>() {
+            self.tagged("tuple", |writer| writer.array(tuple.iter(), depth + 2))
+        } else if let Ok(number) = value.cast::<PyFloat>() {
+            self.float(number.value())
+        } else {
+            let (name, content): (String, Bound<'py, PyAny>) = self.tag.call1((value,))?.extract()?;
+            self.tagged(&name, |writer| writer.value(&content, depth + 1))
+        }
+    }
+
+    fn dict(&mut self, dict: &Bound<'py, PyDict>, depth: usize) -> PyResult<()> {
+        // A copy, because another thread may change the dict while `tag` runs. A subclass may have an order of its own.
+        let items: Vec<(Bound<'py, PyAny>, Bound<'py, PyAny>)> = if dict.is_exact_instance_of::<PyDict>() {
+            dict.iter().collect()
+        } else {
+            dict.as_mapping().items()?.extract()?
+        };
+        let is_object = match items.as_slice() {
+            [(key, _)] => key.cast::<PyString>().is_ok_and(|key| !key.to_string_lossy().starts_with('~')),
+            _ => items.iter().all(|(key, _)| key.is_instance_of::<PyString>()),
+        };
+        if !is_object {
+            let flat = items.into_iter().flat_map(<[_; 2]>::from);
+            return self.tagged("dict", |writer| writer.array(flat, depth + 1));
+        }
+        self.put(b"{")?;
+        for (index, (key, value)) in items.iter().enumerate() {
+            self.put(if index == 0 { b"" } else { b", " })?;
+            self.value(key, depth)?;
+            self.put(b": ")?;
+            self.value(value, depth)?;
+        }
+        self.put(b"}")
+    }
+
+    fn array(&mut self, items: impl Iterator<Item = Bound<'py, PyAny>>, depth: usize) -> PyResult<()> {
+        self.put(b"[")?;
+        for (index, item) in items.enumerate() {
+            self.put(if index == 0 { b"" } else { b", " })?;
+            self.value(&item, depth)?;
+        }
+        self.put(b"]")
+    }
+
+    fn tagged(&mut self, name: &str, content: impl FnOnce(&mut Self) -> PyResult<()>) -> PyResult<()> {
+        self.has_tags = true;
+        write!(self.json, "{{\"~{name}\": ")?;
+        content(self)?;
+        self.put(b"}")
+    }
+
+    fn text(&mut self, text: &Bound<'py, PyString>) -> PyResult<()> {
+        match text.to_str() {
+            Ok(text) => Ok(serde_json::to_writer(&mut self.json, text).map_err(std::io::Error::from)?),
+            // It has a lone surrogate, as an undecodable file name does, which only an escape can express.
+            Err(_) => self.put_text(&text.py().import("json")?.call_method1("dumps", (text,))?),
+        }
+    }
+
+    fn integer(&mut self, number: &Bound<'py, PyInt>) -> PyResult<()> {
+        let py = number.py();
+        match number.extract::<i64>() {
+            Ok(number) => Ok(serde_json::to_writer(&mut self.json, &number).map_err(std::io::Error::from)?),
+            Err(_) => self.put_text(&py.get_type::<PyInt>().call_method1(intern!(py, "__repr__"), (number,))?),
+        }
+    }
+
+    fn float(&mut self, number: f64) -> PyResult<()> {
+        if number.is_nan() {
+            self.put(b"NaN")
+        } else if number.is_infinite() {
+            self.put(if number > 0.0 { b"Infinity" } else { b"-Infinity" })
+        } else {
+            Ok(serde_json::to_writer(&mut self.json, &number).map_err(std::io::Error::from)?)
+        }
+    }
+
+    fn put_text(&mut self, json: &Bound<'py, PyAny>) -> PyResult<()> {
+        self.put(json.cast::<PyString>()?.to_str()?.as_bytes())
+    }
+
+    fn put(&mut self, json: &[u8]) -> PyResult<()> {
+        Ok(self.json.write_all(json)?)
+    }
+}
