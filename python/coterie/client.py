@@ -5,6 +5,7 @@
 - `Watch`, `Event`: changes of keys.
 - `Lock`, `RLock`, `RWLock`, `Semaphore`, `Lost`: cluster-wide locks. `coterie.Fence` checks their fencing
   tokens. `LockInfo` says who holds one.
+- `RateLimit`, `RateDecision`: rate limits.
 - `Election`, `Leader`: leader elections.
 - `Mirror`: a local copy of keys.
 - `SharedObject`: an object that several processes share. `reads` marks its read-only methods.
@@ -45,6 +46,7 @@ if TYPE_CHECKING:
         Lost,
         Members,
         Mirror,
+        RateLimit,
         RLock,
         Roles,
         RWLock,
@@ -57,6 +59,7 @@ if TYPE_CHECKING:
         WorkQueue,
     )
     from coterie._cluster.recipes.objects.methods import reads
+    from coterie._cluster.recipes.rates import RateDecision
 
 __all__ = [
     "Client",
@@ -76,6 +79,8 @@ __all__ = [
     "Mirror",
     "RLock",
     "RWLock",
+    "RateDecision",
+    "RateLimit",
     "Rights",
     "Roles",
     "Semaphore",
@@ -98,6 +103,7 @@ __getattr__ = import_on_use(
     dict.fromkeys(__all__, "coterie._cluster.connect.interface_sync")
     | dict.fromkeys(_VALUES, "coterie._cluster.client.values")
     | {
+        "RateDecision": "coterie._cluster.recipes.rates",
         "Rights": "coterie._cluster.client.rules",
         "Steps": "coterie._cluster.client.steps",
         "reads": "coterie._cluster.recipes.objects.methods",

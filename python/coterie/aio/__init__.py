@@ -36,6 +36,7 @@ __all__ = [
     "Proxy",
     "RLock",
     "RWLock",
+    "RateLimit",
     "Roles",
     "Semaphore",
     "Service",

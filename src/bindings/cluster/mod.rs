@@ -5,4 +5,5 @@
 pub(super) mod backup;
 pub(super) mod client;
 pub(super) mod member;
+pub(super) mod rate;
 pub(super) mod simulated;

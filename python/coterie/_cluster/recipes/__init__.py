@@ -5,6 +5,7 @@ serve both clients.
 
 - `barriers_async` and `arrivals`: processes that wait for each other.
 - `mirrors_async` and `mirror_views`: read-only local copies of the keys with a prefix.
+- `rate_limits_async` and `rates`: at most so many units in a period.
 - `services_async` and `rosters`: the addresses of the processes that offer a service.
 - `objects`, `counters`, `caches`, `queues` and `transactions`.
 

@@ -65,6 +65,10 @@ def _barrier(barrier: Any) -> Recipe:
     return Recipe(barrier._follower.core, opener)
 
 
+def _rate_limit(limit: Any) -> Recipe:
+    return Recipe(limit._context.core, methodcaller("rate_limit", limit._name, limit._rate.n, per=limit._per))
+
+
 def _mirror(mirror: Any) -> Recipe:
     prefix = mirror._view.prefix
     opener = methodcaller("mirror", prefix.decode() if mirror._view._is_text else prefix)
@@ -109,6 +113,7 @@ _DESCRIBERS: dict[tuple[str, str], Callable[[Any], Recipe]] = {
     ("client.leases", "KeyLease"): _private,
     ("recipes.queues.queues", "WorkQueue"): _queue,
     ("recipes.barriers", "ClusterBarrier"): _barrier,
+    ("recipes.rate_limits", "RateLimit"): _rate_limit,
     ("recipes.mirrors", "Mirror"): _mirror,
     ("recipes.services", "Service"): _service,
     ("recipes.objects.objects", "SharedObject"): _shared_object,

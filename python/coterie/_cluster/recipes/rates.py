@@ -1,0 +1,55 @@
+"""The values of rate limits. `src/core/store/rate.rs` makes the decisions."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from coterie._base.exports import public
+
+
+class Rate(NamedTuple):
+    """At most `n` units in `per` milliseconds."""
+
+    n: int
+    per: int
+    fixed_window: bool = False
+
+
+@public("coterie.client")
+@dataclass(frozen=True, slots=True)
+class RateDecision:
+    """The answer of a `RateLimit`. It is true if the request has passed.
+
+    Attributes
+    ----------
+    allowed : bool
+        Whether the request has passed.
+    remaining : int
+        How many more units may pass now.
+    retry_after : float
+        Seconds until the request can pass, unless others come first; 0 if it has passed.
+    reset_after : float
+        Seconds until the oldest units stop counting; 0 if none count.
+
+    Examples
+    --------
+    >>> import coterie
+    >>> with coterie.connect("memory:") as client:
+    ...     decision = client.rate_limit("logins", 5, per=60).try_acquire("ann")
+    >>> bool(decision), decision.remaining, decision.retry_after
+    (True, 4, 0.0)
+    """
+
+    allowed: bool
+    remaining: int
+    retry_after: float
+    reset_after: float
+
+    def __bool__(self) -> bool:
+        return self.allowed
+
+
+def decision_of(allowed: bool, remaining: int, retry_after: int, reset_after: int) -> RateDecision:
+    """Return a decision of the compiled code, whose durations are in milliseconds."""
+    return RateDecision(allowed, remaining, retry_after / 1000, reset_after / 1000)
