@@ -20,7 +20,9 @@ __all__ = ["AsyncCoterieStorage", "CoterieStorage"]
 _SCHEMES = ["coterie", *(f"coterie+{scheme}" for scheme in ("local", "memory", "etcd", "etcds"))]
 
 
-class CoterieStorage(rate_storage_sync.RateStorage, limits.storage.Storage, limits.storage.MovingWindowSupport):
+class CoterieStorage(
+    rate_storage_sync.RateStorage, limits.storage.Storage, limits.storage.MovingWindowSupport
+):
     """The storage for threads. Its attribute `storage` is its client.
 
     Parameters

@@ -61,7 +61,15 @@ def test_a_subclass_arrives_as_its_base_type(tasks):
         type("Money", (Decimal,), {"__str__": lambda _: "$1"})(1),
         type("Moment", (datetime,), {})(2026, 1, 1, tzinfo=UTC),
     ]
-    expected = [200, {"red": 1}, {"b": 2, "a": 1}, {7: 1}, (1, 2), Decimal(1), datetime(2026, 1, 1, tzinfo=UTC)]
+    expected = [
+        200,
+        {"red": 1},
+        {"b": 2, "a": 1},
+        {7: 1},
+        (1, 2),
+        Decimal(1),
+        datetime(2026, 1, 1, tzinfo=UTC),
+    ]
     assert repr(through_job(tasks, values)[0]) == repr(expected)
 
 
@@ -81,7 +89,11 @@ def endless():
 
 @pytest.mark.parametrize(
     ("make", "reason"),
-    [(lambda: {1: [Path()]}, "of type .*Path"), (lambda: {1j: 1}, "of type complex"), (endless, "contains itself")],
+    [
+        (lambda: {1: [Path()]}, "of type .*Path"),
+        (lambda: {1j: 1}, "of type complex"),
+        (endless, "contains itself"),
+    ],
 )
 def test_other_values_are_refused_at_enqueue_and_at_result(tasks, make, reason):
     with pytest.raises(TypeError, match=reason):

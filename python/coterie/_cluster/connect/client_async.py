@@ -52,6 +52,7 @@ from coterie._cluster.recipes.objects.objects_async import (
 from coterie._cluster.recipes.objects.replicas import Replica
 from coterie._cluster.recipes.queues.consumers_async import QueueConsumer, Siblings
 from coterie._cluster.recipes.queues.queues_async import WorkQueue, queue_of
+from coterie._cluster.recipes.rate_limits_async import RateLimit
 from coterie._cluster.recipes.services_async import Service, ServiceFollower, resume_balancers
 from coterie.exceptions import RequestError
 
@@ -389,6 +390,19 @@ class Client(BaseClient):
             use, a different number raises `RequestError`.
         """
         return Semaphore(self._core, name, permits, ttl, timeout, self._timeout)
+
+    def rate_limit(self, name: str, n: int, *, per: float | timedelta) -> RateLimit:
+        """Return a limit that lets at most `n` units pass in any `per` seconds, for each key, over all processes.
+
+        Limits with the same `name` and `per` share their counts, and each compares them with its own `n`. A limit with
+        another `per` counts separately. See "Rate limits" in :doc:`/coordination`.
+
+        Raises
+        ------
+        RequestError
+            If the backend has no keys that expire.
+        """
+        return RateLimit(self._context(), name, n, per)
 
     async def locks(self, prefix: Key = "", *, timeout: float | timedelta | None = None) -> list[LockInfo]:
         """Return the holders and waiters of the locks, semaphores and elections whose names start with `prefix`.

@@ -53,6 +53,7 @@ from coterie._cluster.recipes.objects.objects_sync import (
 from coterie._cluster.recipes.objects.replicas import Replica
 from coterie._cluster.recipes.queues.consumers_sync import QueueConsumer, Siblings
 from coterie._cluster.recipes.queues.queues_sync import WorkQueue, queue_of
+from coterie._cluster.recipes.rate_limits_sync import RateLimit
 from coterie._cluster.recipes.services_sync import Service, ServiceFollower, resume_balancers
 from coterie.exceptions import RequestError
 
@@ -384,6 +385,19 @@ class Client(BaseClient):
             use, a different number raises `RequestError`.
         """
         return Semaphore(self._core, name, permits, ttl, timeout, self._timeout)
+
+    def rate_limit(self, name: str, n: int, *, per: float | timedelta) -> RateLimit:
+        """Return a limit that lets at most `n` units pass in any `per` seconds, for each key, over all processes.
+
+        Limits with the same `name` and `per` share their counts, and each compares them with its own `n`. A limit with
+        another `per` counts separately. See "Rate limits" in :doc:`/coordination`.
+
+        Raises
+        ------
+        RequestError
+            If the backend has no keys that expire.
+        """
+        return RateLimit(self._context(), name, n, per)
 
     def locks(self, prefix: Key = "", *, timeout: float | timedelta | None = None) -> list[LockInfo]:
         """Return the holders and waiters of the locks, semaphores and elections whose names start with `prefix`.

@@ -20,6 +20,7 @@ from coterie._cluster.recipes.barriers_sync import ClusterBarrier
 from coterie._cluster.recipes.mirrors_sync import Mirror
 from coterie._cluster.recipes.objects.objects_sync import SharedObject
 from coterie._cluster.recipes.queues.queues_sync import WorkItem, WorkQueue
+from coterie._cluster.recipes.rate_limits_sync import RateLimit
 from coterie._cluster.recipes.services_sync import Service
 from coterie._cluster.recipes.transactions.databases_sync import (
     DatabaseTransaction,
@@ -40,6 +41,7 @@ __all__ = [
     "Mirror",
     "RLock",
     "RWLock",
+    "RateLimit",
     "Roles",
     "Semaphore",
     "Service",

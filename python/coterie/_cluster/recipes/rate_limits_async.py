@@ -60,7 +60,7 @@ class RateLimit(Uncopied):
         check_backend(context)
         self._context = context
         self._name = name
-        self._per = checked_ttl(per.total_seconds() if isinstance(per, timedelta) else per, "per")
+        self._per = checked_ttl(per, "per")
         # Round first, because 2.007 * 1000 is slightly more than 2007.
         self._rate = Rate(whole_number("n", n, least=1), max(1, ceil(round(self._per * 1000, 3))))
         self._prefix = f"{prefix_of('rate_limits', name)}{self._rate.per}/"
@@ -69,7 +69,9 @@ class RateLimit(Uncopied):
         """Take `cost` units if the limit allows it now, even if others are waiting. A refusal takes nothing."""
         return await decide(self._context, self._state_key(key), self._rate, self._checked_cost(cost))
 
-    async def acquire(self, key: Key = "", cost: int = 1, timeout: float | None = None) -> RateDecision:
+    async def acquire(
+        self, key: Key = "", cost: int = 1, timeout: float | timedelta | None = None
+    ) -> RateDecision:
         """Wait until `cost` units may pass, and take them. Callers that must wait are served in order.
 
         Raises
@@ -101,7 +103,7 @@ class RateLimit(Uncopied):
                     await line.release()
         raise self._timeout_error(wait, why_unanswered(line) or "others are waiting ahead")
 
-    def turn(self, key: Key = "", cost: int = 1, timeout: float | None = None) -> Turn:
+    def turn(self, key: Key = "", cost: int = 1, timeout: float | timedelta | None = None) -> Turn:
         """Return a context manager that calls `acquire` with these arguments when it is entered."""
         return Turn(self, key, cost, timeout)
 
@@ -120,7 +122,9 @@ class RateLimit(Uncopied):
         return units
 
     def _timeout_error(self, wait: float | None, reason: str) -> LockTimeoutError:
-        return LockTimeoutError(f"the rate limit {self._name!r} gave no turn within {wait:g} seconds: {reason}")
+        return LockTimeoutError(
+            f"the rate limit {self._name!r} gave no turn within {wait:g} seconds: {reason}"
+        )
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self._name!r}, {self._rate.n}, per={self._per:g})"
@@ -129,7 +133,7 @@ class RateLimit(Uncopied):
 class Turn:
     """The context manager that `RateLimit.turn` returns."""
 
-    def __init__(self, limit: RateLimit, key: Key, cost: int, timeout: float | None) -> None:
+    def __init__(self, limit: RateLimit, key: Key, cost: int, timeout: float | timedelta | None) -> None:
         self._limit = limit
         self._arguments = key, cost, timeout
 

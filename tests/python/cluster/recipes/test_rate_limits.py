@@ -25,7 +25,10 @@ def test_clients_share_a_limit_for_each_key(backend):
         coterie.connect(backend.url, **backend.settings) as first,
         coterie.connect(backend.url, **backend.settings) as second,
     ):
-        ours, theirs = first.rate_limit(name, 5, per=600), second.rate_limit(name, 5, per=timedelta(minutes=10))
+        ours, theirs = (
+            first.rate_limit(name, 5, per=600),
+            second.rate_limit(name, 5, per=timedelta(minutes=10)),
+        )
         assert ours.try_acquire("ann", cost=3).remaining == 2
         refused = theirs.try_acquire(b"ann", cost=3)
         assert (bool(refused), refused.remaining) == (False, 2)
@@ -112,7 +115,7 @@ def test_a_canceled_task_leaves_the_line():
             limit = client.rate_limit("x", 2, per=600)
             await limit.acquire()
             large = asyncio.create_task(limit.acquire(cost=2))
-            while not await client.kv.count("coterie/rate_limits/x/600000//waiting"):  # noqa: ASYNC110 - no event tells it
+            while not await client.kv.count("coterie/rate_limits/x/600000//waiting"):
                 await asyncio.sleep(0.005)
             with pytest.raises(TimeoutError, match="others are waiting"):
                 await limit.acquire(timeout=0.01)
@@ -164,7 +167,10 @@ def test_a_stream_of_small_costs_does_not_starve_a_large_one(connect):
 
 @pytest.mark.slow
 def test_concurrent_callers_take_exactly_the_limit(cluster):
-    with coterie.connect(cluster.url, secret=cluster.secret, timeout=60) as client, ThreadPoolExecutor(8) as threads:
+    with (
+        coterie.connect(cluster.url, secret=cluster.secret, timeout=60) as client,
+        ThreadPoolExecutor(8) as threads,
+    ):
         limit = client.rate_limit(str(uuid.uuid4()), 40, per=600)
         decisions = list(threads.map(lambda _: limit.try_acquire(), range(100)))
     assert sorted(each.remaining for each in decisions if each) == list(range(40))
