@@ -6,7 +6,6 @@ use std::io::Write;
 
 use coterie_macros::shielded;
 use pyo3::exceptions::PyValueError;
-use pyo3::intern;
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyBytes, PyDict, PyFloat, PyInt, PyList, PyString, PyTuple};
 
@@ -105,15 +104,20 @@ impl<'py> Writer<'_, 'py> {
         match text.to_str() {
             Ok(text) => Ok(serde_json::to_writer(&mut self.json, text).map_err(std::io::Error::from)?),
             // It has a lone surrogate, as an undecodable file name does, which only an escape can express.
-            Err(_) => self.put_text(&text.py().import("json")?.call_method1("dumps", (text,))?),
+            Err(_) => {
+                let json = text.py().import("json.encoder")?.call_method1("encode_basestring", (text,))?;
+                self.put(json.call_method1("encode", ("utf-8", "backslashreplace"))?.extract()?)
+            }
         }
     }
 
     fn integer(&mut self, number: &Bound<'py, PyInt>) -> PyResult<()> {
-        let py = number.py();
         match number.extract::<i64>() {
             Ok(number) => Ok(serde_json::to_writer(&mut self.json, &number).map_err(std::io::Error::from)?),
-            Err(_) => self.put_text(&py.get_type::<PyInt>().call_method1(intern!(py, "__repr__"), (number,))?),
+            Err(_) => {
+                let digits = number.py().get_type::<PyInt>().call_method1("__repr__", (number,))?;
+                self.put(digits.cast::<PyString>()?.to_str()?.as_bytes())
+            }
         }
     }
 
@@ -125,10 +129,6 @@ impl<'py> Writer<'_, 'py> {
         } else {
             Ok(serde_json::to_writer(&mut self.json, &number).map_err(std::io::Error::from)?)
         }
-    }
-
-    fn put_text(&mut self, json: &Bound<'py, PyAny>) -> PyResult<()> {
-        self.put(json.cast::<PyString>()?.to_str()?.as_bytes())
     }
 
     fn put(&mut self, json: &[u8]) -> PyResult<()> {

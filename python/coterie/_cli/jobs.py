@@ -16,10 +16,12 @@ from coterie._cluster.recipes.queues.backlog import StoredItem, unchanged
 from coterie.exceptions import TaskError
 from coterie.tasks._api import Job, call_of, failures_of
 from coterie.tasks._store import JobStore
+from coterie.tasks._values import with_tags
 
 _HELP = """
 Lists jobs with their arguments. By default, those are the jobs that have failed for good, oldest first, with their
-tracebacks. Waiting jobs come in the order in which workers take them when they are due.
+tracebacks. Waiting jobs come in the order in which workers take them when they are due. With --json, a type that
+JSON lacks has a tag, such as {"~tuple": [1, 2]}.
 
 A job that you retry keeps its id, and gets all its tries again. --retry and --discard take ids, or act on all jobs
 of --task. With --status waiting, --discard cancels jobs.
@@ -57,7 +59,7 @@ def run_jobs(args: argparse.Namespace) -> None:
         if ids is not None:
             _change(jobs, ids, args)
         elif args.json:
-            print(json.dumps([row for _, row in jobs]))
+            print(json.dumps([with_tags(row) for _, row in jobs]))
         else:
             for _, row in jobs:
                 _print_job(row, args.status)

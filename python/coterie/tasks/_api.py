@@ -38,8 +38,8 @@ from coterie.tasks._store import (
     JobStatus,
     JobStore,
     TaskSpec,
-    decoded,
 )
+from coterie.tasks._values import decode_result, decoded
 from coterie.tasks._worker import Options, Worker, log_store, run_worker
 
 P = ParamSpec("P")
@@ -159,7 +159,7 @@ class Tasks(HasStore):
         Parameters
         ----------
         function
-            A function or a coroutine function, whose arguments and result are JSON.
+            A function or a coroutine function, whose arguments and result have the types that `Task.enqueue` lists.
         name
             The name by which jobs refer to the task. By default, that of the function.
         time_limit
@@ -384,12 +384,14 @@ class Task(Generic[P, R_co]):
     def enqueue(self, /, *args: Any, **kwargs: Any) -> Job[Any]:
         """Add a job that calls the function with these arguments.
 
-        JSON turns a dict's keys into strings. The first time that this changes a key, you get a `RuntimeWarning`.
+        Arguments and results may consist of None, `bool`, `int`, `float`, `str`, `bytes`, `list`, `tuple`, `set`,
+        `frozenset`, `dict`, `uuid.UUID`, `decimal.Decimal`, and `datetime`'s dates, times and durations. A subclass
+        arrives as its base type. A time zone other than a `zoneinfo.ZoneInfo` arrives as a fixed offset.
 
         Raises
         ------
         TypeError
-            If the function does not take these arguments, or JSON cannot represent them.
+            If the function does not take these arguments, or they contain another type.
         QuotaError
             If less than an eighth of the store is free.
         """
@@ -451,7 +453,7 @@ class Job(Generic[R]):
         return self._store.read(self.id).status
 
     def result(self, timeout: float | timedelta | None = None) -> R:
-        """Wait until the job has ended, and return its result as decoded from JSON.
+        """Wait until the job has ended, and return its result.
 
         Raises
         ------
@@ -465,7 +467,10 @@ class Job(Generic[R]):
         while True:
             status, revision, item, encoded, dropped = self._store.read(self.id)
             if encoded:
-                return cast("R", json.loads(encoded))
+                try:
+                    return cast("R", decode_result(encoded))
+                except ValueError as error:
+                    raise TaskError(f"the job {self.id} is done, but {error}") from error
             if item is None or status == "failed":
                 raise TaskError(f"the job {self.id} {_NO_RESULT[status]}{item.consumer if item else dropped}")
             if (left := end - time.monotonic()) <= 0:

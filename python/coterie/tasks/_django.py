@@ -49,10 +49,9 @@ from coterie.tasks._store import (
     JobStore,
     TaskSpec,
     UnknownTaskError,
-    decoded,
-    to_json,
     worker_client,
 )
+from coterie.tasks._values import decoded, to_json
 
 _log = logging.getLogger("coterie.tasks")
 # A result's id is the name of its queue, a hyphen and 32 digits. Django promises fewer than 64 characters.
@@ -390,7 +389,7 @@ def _signals(sender: type, call: Call, result: TaskResult) -> Iterator[None]:
         has_returned = True
         # Django counts a value that cannot be stored as a failure.
         call.value = normalize_json(call.value)
-        encoded_result(call.value)
+        encoded_result(call)
     except BaseException as error:
         if has_returned or (result.attempts >= call.tries and postponement(error) is None):
             outcome = outcome_of("failed", error)

@@ -19,7 +19,8 @@ from typing import Any, Literal, NamedTuple
 from coterie._cluster.recipes.queues.backlog import REQUEST_MAX, checked_delay, described
 from coterie.exceptions import WorkerDiedError
 from coterie.tasks._exceptions import ExceptionRecord, record_exception
-from coterie.tasks._store import Attempt, Call, Hook, JobStore, UnknownTaskError, decoded, to_json
+from coterie.tasks._store import Attempt, Call, Hook, JobStore, UnknownTaskError
+from coterie.tasks._values import decoded, encode_result, to_json
 
 # The characters of a traceback that are kept. Its end says the most.
 _TRACE_MAX = 16_000
@@ -120,7 +121,7 @@ class Outcome(NamedTuple):
     error: str = ""
     trace: str = ""
     delay: float = 0.0
-    #: The job's result, as JSON.
+    #: The job's result, encoded.
     result: bytes = b""
     exception: ExceptionRecord | None = None
     #: Whether the try's process or worker has ended first, so that no hook has seen this outcome.
@@ -424,16 +425,15 @@ def _outcome_of_error(stage: Stage, error: BaseException) -> Outcome:
 
 def _outcome_of_result(call: Call) -> Outcome:
     try:
-        result = encoded_result(call.value)
-        call.task.review_result(call.value, result)
-        return Outcome("done", result=result)
+        return Outcome("done", result=encoded_result(call))
     except Exception as error:  # noqa: BLE001 - a value's own methods may raise anything
         return Outcome("done", described(error))
 
 
-def encoded_result(value: object) -> bytes:
-    """Return a result as JSON, or raise the reason why it cannot be stored."""
-    if len(result := to_json(value)) > REQUEST_MAX:
+def encoded_result(call: Call) -> bytes:
+    """Return what a call has returned, or raise the reason why it cannot be stored."""
+    encode = encode_result if call.keeps_types else to_json
+    if len(result := encode(call.value)) > REQUEST_MAX:
         raise ValueError(f"the result has {len(result):,} bytes, and the limit is 1.5 MB")
     return result
 

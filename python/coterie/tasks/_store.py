@@ -2,7 +2,7 @@
 
 A job is an item of a work queue. These keys lie beside the queue's own, and end with the id of their job:
 
-- ``result/``: the result as JSON. ``dropped/``: why a job that is done has no result. ``canceled/``: empty.
+- ``result/``: the result. ``dropped/``: why a job that is done has no result. ``canceled/``: empty.
 - ``history/``: the call and its tries, if the store keeps them. Like the keys above, it expires and has a budget.
 - ``trace/``: the last try of a failed job. It is deleted with the failure.
 """
@@ -13,8 +13,6 @@ import contextlib
 import functools
 import inspect
 import json
-import logging
-import re
 import time
 import weakref
 from collections.abc import Callable, Sequence
@@ -41,6 +39,7 @@ from coterie._cluster.recipes.queues.producers_sync import Producer
 from coterie._cluster.recipes.queues.queues_sync import producer_of
 from coterie._cluster.recipes.queues.tested import note_enqueued
 from coterie.exceptions import CompactedError, ConfigError, QuotaError, RequestError, StoppedError
+from coterie.tasks._values import decoded as decoded, encode_job, to_json as to_json  # noqa: PLC0414 - for the worker
 
 JobStatus = Literal["waiting", "running", "done", "failed", "canceled", "unknown"]
 Hook = Callable[[], object]
@@ -50,8 +49,6 @@ worker_client: list[Client] = []
 
 # Each store's producer, with its client. Opening a queue takes longer than the rest of an enqueue.
 _producers = weakref.WeakKeyDictionary["JobStore", tuple[Client, Producer]]()
-
-_log = logging.getLogger("coterie.tasks")
 
 DEFAULT_BUDGET = "256 MiB"
 _DEFAULT_TRIES: int = inspect.signature(Client.queue).parameters["tries"].default
@@ -64,14 +61,6 @@ _MEASURE_BYTES = 32_768
 _MEASURE_INTERVAL = 1.0
 # How many keys an eviction reads at once.
 _PAGE = 128
-_JOB_TYPES = str, list, dict
-_DECODER = json.JSONDecoder()
-_ENCODER = json.JSONEncoder(ensure_ascii=False)
-# What the encoder makes of a key that is a number, a bool or None.
-_CONVERTED_KEY = re.compile(rb'"(?:[-\d][-+.e\d]*|true|false|null|NaN|-?Infinity)": ')
-_KEYS_WARNING = (
-    "JSON turns a dict's keys into strings, such as {1!r} in {0}: use strings as keys, or a list of pairs"
-)
 
 
 class UnknownTaskError(Exception):
@@ -97,9 +86,6 @@ class TaskSpec:
     tries: int | None = None
     # The last arguments that the function was found to take: their number, and the names of those by keyword.
     _accepted: tuple[int, tuple[str, ...]] | None = None
-    # Whether this process has warned of converted keys.
-    _has_warned_of_arguments = False
-    _has_warned_of_result = False
     priority = 0
     #: Seconds after the start of its period, from which on a periodic job no longer starts.
     max_lateness = inf
@@ -119,22 +105,11 @@ class TaskSpec:
         """Return the value of the queue item for a job with these arguments."""
         try:
             self._bind(args, kwargs)
-            encoded = to_json({"task": self.name, "args": args, "kwargs": kwargs})
+            return encode_job(self.name, args, kwargs)
         except (TypeError, ValueError) as error:
             raise TypeError(
                 f"the task {self.name!r} cannot be enqueued with these arguments: {error}"
             ) from None
-        if not self._has_warned_of_arguments and (keys := _find_converted_keys([args, kwargs], encoded)):
-            # If warnings are errors, this raises each time, and before anything is stored.
-            warn_caller(_KEYS_WARNING.format(f"the arguments of the task {self.name!r}", keys[0]))
-            self._has_warned_of_arguments = True
-        return encoded
-
-    def review_result(self, value: object, encoded: bytes) -> None:
-        """Log a warning, once, if JSON has changed the keys in a result."""
-        if not self._has_warned_of_result and (keys := _find_converted_keys(value, encoded)):
-            self._has_warned_of_result = True
-            _log.warning("%s", _KEYS_WARNING.format(f"the result of the task {self.name!r}", keys[0]))
 
     def check(self, args: Sequence[object], kwargs: dict[str, object]) -> None:
         """Raise `UnknownTaskError` if the arguments are those of another version of the function."""
@@ -162,6 +137,8 @@ class Call:
         self.hooks: list[Hook] = []
         #: What the function has returned.
         self.value: object = None
+        #: Whether the job's result keeps its types.
+        self.keeps_types = False
 
 
 class JobState(NamedTuple):
@@ -171,7 +148,7 @@ class JobState(NamedTuple):
     revision: int
     #: The job's item in the work queue, if the job is waiting, running or failed.
     item: StoredItem | None = None
-    #: The result of a job that is done, as JSON.
+    #: The result of a job that is done, encoded.
     result: bytes = b""
     #: Why a job that is done has no result.
     dropped: str = ""
@@ -282,7 +259,9 @@ class JobStore:
         """Return the call for a decoded queue item, or raise `UnknownTaskError`."""
         if job["task"] not in self.tasks:
             raise UnknownTaskError(f"no registered task is named {job['task']!r}")
-        return Call(self.tasks[job["task"]], self.tries, job["args"], job["kwargs"])
+        call = Call(self.tasks[job["task"]], self.tries, job["args"], job["kwargs"])
+        call.keeps_types = "format" in job
+        return call
 
     def report_failure(self, attempt: Attempt, tries: list[dict[str, Any]], error: BaseException) -> None:
         """In the worker, tell a framework that a job has failed for good, where the job's process could not."""
@@ -441,52 +420,12 @@ class JobStore:
         return f"Tasks({self._name!r})"
 
 
-def decoded(value: bytes) -> dict[str, Any]:
-    """Return the job in the value of a queue item. Raise `ValueError` if `Task.enqueue` did not write it."""
-    job = _from_json(value)
-    if (
-        isinstance(job, dict)
-        and (type(job.get("task")), type(job.get("args")), type(job.get("kwargs"))) == _JOB_TYPES
-    ):
-        return job
-    raise ValueError("it lacks a task or its arguments")
-
-
-def _from_json(value: bytes) -> object:
-    """Do as `json.loads` does. For what `to_json` writes, skip its search for the encoding and for white space."""
-    try:
-        result, end = _DECODER.raw_decode(text := value.decode())
-    except ValueError:
-        return json.loads(value)
-    return result if end == len(text) else json.loads(value)
-
-
 def _local_address() -> tuple[str, str] | None:
     """Return ``COTERIE_URL`` and the directory that it means now; None unless it is a ``local:`` address."""
     with contextlib.suppress(ConfigError):  # `connect` reports it
         if (url := variable("URL")) and (directory := LocalDirectory.of(url)):
             return url, str(directory.path)
     return None
-
-
-def to_json(value: object) -> bytes:
-    """Return JSON in UTF-8. Only a lone surrogate, as in an undecodable file name, is escaped."""
-    if value is None or type(value) is int:  # the encoder takes long to start
-        return b"null" if value is None else b"%d" % value
-    return _ENCODER.encode(value).encode(errors="backslashreplace")
-
-
-def _find_converted_keys(value: object, encoded: bytes) -> list[object]:
-    """Return the keys of the first dict in a value that `to_json` has turned into strings."""
-    pending = [value] if _CONVERTED_KEY.search(encoded) else []  # the search is much faster than the loop
-    for each in pending:
-        if isinstance(each, dict):
-            if keys := [key for key in each if not isinstance(key, str)]:
-                return keys
-            pending += each.values()
-        elif isinstance(each, (list, tuple)):
-            pending += each
-    return []
 
 
 keep_pickled_paths(__name__)

@@ -12,7 +12,6 @@ import subprocess
 import sys
 import threading
 from datetime import timedelta
-from decimal import Decimal
 
 import pytest
 
@@ -261,14 +260,14 @@ def test_only_a_function_that_started_and_did_not_return_uses_a_try(tasks, tmp_p
 
     blocked = define("blocked", int)
     uncommitted = define("uncommitted", int)
-    decimal = define("decimal", Decimal)
+    unfit = define("unfit", complex)
     huge = define("huge", lambda: "x" * 2_000_000)
     stubborn = define("stubborn", {}.popitem, tries=3)
     tasks.work(concurrency=1, burst=True)
     calls = ", ".join((tmp_path / "calls").read_text().splitlines())
-    assert calls == "uncommitted 1, decimal 1, huge 1, stubborn 1, stubborn 2, stubborn 3"
-    assert [job.status() for job in (blocked, decimal, huge)] == ["waiting", "done", "done"]
-    reasons = {uncommitted: "after", decimal: "Decimal is not JSON", huge: "1.5 MB", stubborn: "KeyError"}
+    assert calls == "uncommitted 1, unfit 1, huge 1, stubborn 1, stubborn 2, stubborn 3"
+    assert [job.status() for job in (blocked, unfit, huge)] == ["waiting", "done", "done"]
+    reasons = {uncommitted: "after", unfit: "of type complex", huge: "1.5 MB", stubborn: "KeyError"}
     for job, reason in reasons.items():
         with pytest.raises(coterie.TaskError, match=reason):
             job.result(timeout=0)

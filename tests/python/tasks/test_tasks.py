@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import http
 import json
 import os
 import signal
@@ -65,39 +64,7 @@ def remote(member: coterie.Member, name: str) -> Any:
     return Tasks("shop", member).task(name=name)(lambda _: None)
 
 
-@pytest.mark.parametrize("key", [7, -1.5e-30, 1e30, float("inf"), float("nan"), True, None, signal.SIGINT])
-def test_enqueue_warns_once_for_each_task_if_a_key_becomes_a_string(tasks: Tasks, key: object) -> None:
-    for name in ("first", "second"):
-        task = tasks.task(lambda **_: None, name=name)
-        with pytest.warns(RuntimeWarning, match=f"keys into strings.*task '{name}'") as caught:
-            jobs = [task.options(priority=1).enqueue(rows=[({"a": {"b": 1, key: 2}},)]) for _ in range(2)]
-        assert [each.filename for each in caught] == [__file__]
-        assert [job.status() for job in jobs] == ["waiting"] * 2
-
-
-@pytest.mark.filterwarnings("error")
-def test_a_warning_about_keys_that_is_an_error_enqueues_nothing(tasks: Tasks) -> None:
-    task = tasks.task(len)
-    for _ in range(2):
-        with pytest.raises(RuntimeWarning, match="such as 7"):
-            task.enqueue({7: 30})
-    assert tasks.queue.qsize() == 0
-    task.enqueue({"7": '{"8": 1}', "null": [{"true": 1}], http.HTTPMethod.GET: 1})
-    assert tasks.queue.qsize() == 1
-
-
-@pytest.mark.filterwarnings("error")
-def test_keys_of_a_result_that_become_strings_are_logged_once(
-    tasks: Tasks, caplog: pytest.LogCaptureFixture
-) -> None:
-    task = tasks.task(lambda: [{7: 30}], name="prices")
-    jobs = [task.enqueue(), task.enqueue()]
-    tasks.drain()
-    assert [job.result() for job in jobs] == [[{"7": 30}]] * 2
-    assert caplog.text.count("such as 7 in the result of the task 'prices'") == 1
-
-
-def test_a_job_has_its_result_as_json(tasks: Tasks) -> None:
+def test_a_job_has_its_result(tasks: Tasks) -> None:
     @tasks.task
     async def pair(a: int, *, b: int) -> tuple[int, int]:
         return a, b
@@ -108,13 +75,13 @@ def test_a_job_has_its_result_as_json(tasks: Tasks) -> None:
     with ThreadPoolExecutor(1) as threads:
         waiting = threads.submit(tasks.job(job.id).result, 60)
         tasks.work(concurrency=1, burst=True)
-        assert waiting.result() == [1, 2]
+        assert waiting.result() == (1, 2)
     assert (job.status(), job.cancel(), tasks.queue.qsize()) == ("done", False, 0)
 
 
 def test_wrong_arguments_are_refused_where_they_are_given(tasks: Tasks) -> None:
     task: Any = tasks.task(abs)
-    for arguments in ((), (b"bytes",)):
+    for arguments in ((), (1j,)):
         with pytest.raises(TypeError, match="'abs' cannot be enqueued"):
             task.enqueue(*arguments)
     with pytest.raises(TypeError, match="'other' cannot be enqueued"):

@@ -109,7 +109,7 @@ def test_a_job_without_a_format_keeps_the_rules_of_json(tasks):
     seen = []
     tasks.task(lambda value: seen.append(value) or {7: (1,)}, name="old")
     tasks.queue.put('{"task": "old", "args": [{"~tuple": [1]}], "kwargs": {}}')
-    [item] = tasks.client.kv.range("coterie/queues/shop/live/item/")
+    [item] = tasks.client.kv.range(tasks._store.keys.items)
     tasks.drain()
     assert seen == [{"~tuple": [1]}]
     assert tasks.job(item.key.decode().rpartition("/")[2]).result(timeout=0) == {"7": [1]}

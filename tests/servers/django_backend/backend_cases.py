@@ -374,7 +374,6 @@ def count_keys(mapping):
     return len(mapping)
 
 
-def test_the_warning_about_keys_points_at_the_caller():
-    with pytest.warns(RuntimeWarning, match="keys into strings") as caught:
-        count_keys.enqueue({1: 2})
-    assert caught[0].filename == __file__
+def test_arguments_follow_djangos_rules():
+    result = count_keys.enqueue({1: (2, b"3")})
+    assert count_keys.get_result(result.id).args == [{"1": [2, "3"]}]
