@@ -36,8 +36,8 @@ _HELP = """
 Runs the jobs of a coterie.tasks.Tasks object, or of a backend of django.tasks, in worker processes.
 
 After SIGTERM or Ctrl-C, the worker takes no more jobs, and exits with status 0 when the running ones have
-ended. A second signal kills them, and returns them to the queue without using up a try. The same signal
-within a second counts only once.
+ended. A second signal kills them, and returns them to the queue without using up a try, but jobs with
+only one try fail. The same signal within a second counts only once.
 """
 # The options that `add_client` adds.
 _CLIENT_OPTIONS = "url", "cluster", "timeout", *TRUST_OPTIONS
@@ -114,7 +114,13 @@ def open_stores(args: argparse.Namespace, *, runs_jobs: bool = False) -> Iterato
         if not (is_lazy or is_deferred):
             stack.enter_context(client)
         worker_client[:] = [client]  # set before the import, because the module may use the client
-        stores = _load(args.module, args.queue)
+        try:
+            stores = _load(args.module, args.queue)
+        except SystemExit as error:
+            raise ConfigError(
+                f"the import of {args.module!r} has called sys.exit({error.code!r}): "
+                'put the code of a script under `if __name__ == "__main__":`'
+            ) from error
         if runs_jobs:
             _host_local_caches()
         if is_deferred:

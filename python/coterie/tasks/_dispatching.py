@@ -14,8 +14,9 @@ from queue import Empty, SimpleQueue
 from typing import Any
 
 from coterie._cluster.recipes.queues.workers import BatchTaker
+from coterie.exceptions import WorkerDiedError
 from coterie.tasks._processes import JobProcess, Loss
-from coterie.tasks._running import Outcome
+from coterie.tasks._running import Outcome, outcome_of
 from coterie.tasks._settling import Ending, Settler, Try
 
 _log = logging.getLogger("coterie.tasks")
@@ -42,6 +43,7 @@ class Dispatcher:
     ends, the next one is taken while another thread stores the end, so that the members sync both together.
 
     If a process with several slots dies, its jobs are tried *alone*, in a process with one slot. They keep their slots.
+    A job that has only one try fails instead, if it has started.
     """
 
     def __init__(
@@ -186,7 +188,7 @@ class Dispatcher:
             with self._changed:
                 del self._processes[process]
             if left := process.abandon():
-                self._end_later(None, [(current, _REQUEUED) for current in left])
+                self._end_later(None, [(current, _outcome_of_loss(current)) for current in left])
         return not self._is_closed
 
     def _stop_if_finished(self, process: JobProcess) -> None:
@@ -210,21 +212,26 @@ class Dispatcher:
         if outcome.result and self._slots > 1:
             self._end_later(process, endings)
             return
-        self._worker.guard(functools.partial(self._settler.end, [(current, self._unless_aborted(outcome))]))
+        self._worker.guard(
+            functools.partial(self._settler.end, [(current, self._unless_aborted(current, outcome))])
+        )
         with self._changed:
             self._held -= 1
             self._free_slots(process, 1)
 
     def _on_loss(self, loss: Loss) -> None:
         """Try jobs again: alone if any of them may have killed their process, and otherwise through the queue."""
-        if not self._worker.stopping.is_set():
+        if failed := [(each, _outcome_of_loss(each, loss.cause)) for each in loss.tries if each.tries == 1]:
+            self._end_later(None, failed)
+        others = [each for each in loss.tries if each.tries != 1]
+        if others and not self._worker.stopping.is_set():
             _log.warning(
-                "%s; each of its %d jobs starts again%s, without using up a try",
+                "%s; %d of its jobs start again%s, without using up a try",
                 loss.cause,
-                len(loss.tries),
+                len(others),
                 "" if loss.is_explained else " alone",
             )
-        for current in loss.tries:
+        for current in others:
             # A long job among many that hang would never end, if it went back to the queue each time.
             with self._changed:
                 is_requeued = loss.is_explained and current.attempt.job not in self._requeued
@@ -240,10 +247,11 @@ class Dispatcher:
             with self._changed:
                 self._run_alone += jobs
 
-    def _unless_aborted(self, outcome: Outcome) -> Outcome:
+    def _unless_aborted(self, current: Try, outcome: Outcome) -> Outcome:
         """Return an outcome, unless the worker itself has killed a job that may run again."""
         was_killed = outcome.is_interrupted and self._worker.aborted.is_set()
-        return _REQUEUED if was_killed and outcome.kind != "given up" else outcome
+        is_final = outcome.kind == "given up" or (outcome.kind == "failed" and current.tries == 1)
+        return _REQUEUED if was_killed and not is_final else outcome
 
     # Storing the ends
 
@@ -290,11 +298,18 @@ class Dispatcher:
                     isolation.close()
 
     def _run_isolated(self, isolation: _Isolation, current: Try) -> Outcome:
-        outcomes = [_REQUEUED]
+        outcomes: list[Outcome] = []
         if not self._worker.stopping.is_set():
             current.restart()
             self._worker.guard(lambda: outcomes.append(isolation.run(current)))
-        return self._unless_aborted(outcomes[-1])
+        return self._unless_aborted(current, outcomes[0]) if outcomes else _outcome_of_loss(current)
+
+
+def _outcome_of_loss(current: Try, cause: str = "the worker has ended the job's process") -> Outcome:
+    """Return the outcome of a try that has lost its process. A job with one try never starts twice."""
+    if current.tries != 1:
+        return _REQUEUED
+    return outcome_of("failed", WorkerDiedError(cause))._replace(is_interrupted=True)
 
 
 class _Isolation:

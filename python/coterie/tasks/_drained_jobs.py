@@ -1,11 +1,14 @@
-"""Which jobs a drain takes: all jobs of a store, or only those that a web framework's tests have enqueued."""
+"""Which jobs a drain takes: all jobs of a store, or only those that the tests have enqueued."""
 
 from __future__ import annotations
 
+import os
+import sys
 import time
 from queue import Empty
 
 from coterie._base import simulated
+from coterie._base.borrowed import stdlib
 from coterie._cluster.client.connections import origin_of
 from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.connect.interface_sync import WorkItem
@@ -17,7 +20,7 @@ from coterie.tasks._store import JobStore
 
 #: A list of at least this many jobs is not read again for each job, because that would take quadratic time.
 REREAD_MAX = 100
-# The keys of the items that this process has enqueued under the framework's test runner.
+# The keys of the items that this process has enqueued in tests.
 _tested_items: set[bytes] = set()
 
 
@@ -45,7 +48,7 @@ class AllJobs:
 
 
 class TestedJobs(AllJobs):
-    """The jobs that this process has enqueued under the framework's test runner. The others belong to the real site."""
+    """The jobs that this process has enqueued in tests. The others belong to the real site."""
 
     def __init__(self, store: JobStore) -> None:
         super().__init__(store)
@@ -75,11 +78,19 @@ class TestedJobs(AllJobs):
 def jobs_to_drain(store: JobStore) -> AllJobs:
     """Return the jobs of a store that a drain may run."""
     is_real = simulated.current.process is None and origin_of(context_of(store.client).core) is not None
-    return TestedJobs(store) if is_real and framework.is_testing() else AllJobs(store)
+    return TestedJobs(store) if is_real and _is_testing() else AllJobs(store)
+
+
+def _is_testing() -> bool:
+    """Return whether pytest, unittest or the framework runs tests in this process."""
+    # The programs that a test starts inherit the variables. Before version 8.2, pytest sets only the second.
+    if "pytest" in sys.modules and ("PYTEST_VERSION" in os.environ or "PYTEST_CURRENT_TEST" in os.environ):
+        return True
+    return "unittest" in sys.modules and (stdlib.is_unittest_running() or framework.is_testing())
 
 
 def _remember_if_tested(key: bytes) -> None:
-    if framework.is_testing():
+    if _is_testing():
         _tested_items.add(key)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 import sys
 from collections.abc import Callable
 from typing import NamedTuple
@@ -10,6 +11,8 @@ from typing import NamedTuple
 from coterie.tasks._running import Outcome
 
 _log = logging.getLogger("coterie.tasks")
+# Control characters, line separators, and the marks that change the direction of text.
+_CONTROLS = re.compile(r"[\x00-\x08\x0a-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
 
 
 class TryEnd(NamedTuple):
@@ -40,9 +43,9 @@ def log_end(end: TryEnd) -> None:
     """Write the line of a try. That of a failure has the exception as ``exc_info``."""
     outcome = end.outcome
     if outcome.kind == "done":
-        _log.info("%s %s is done after %.3f s", end.task, end.job, end.seconds)
+        _log.info("%s %s is done after %.3f s", escape_line(end.task), end.job, end.seconds)
     elif outcome.kind == "postponed":
-        _log.info("%s %s is postponed by %g s", end.task, end.job, outcome.delay)
+        _log.info("%s %s is postponed by %g s", escape_line(end.task), end.job, outcome.delay)
     else:
         message = "%s %s has failed in try %d: %s"
         log_error(end.error, outcome.trace, message, end.task, end.job, end.number, outcome.reason[:300])
@@ -54,7 +57,18 @@ def log_error(error: BaseException | None, trace: str, message: str, *args: obje
         return
     info = None if error is None else (type(error), error, error.__traceback__)
     file, line, function, _ = _log.findCaller(stacklevel=2)
+    args = tuple(escape_line(each) if isinstance(each, str) else each for each in args)
     record = _log.makeRecord(_log.name, logging.ERROR, file, line, message, args, info, function)
     # Formatters print this text. Unlike the rebuilt exception, it has the notes and the members of a group.
-    record.exc_text = trace.rstrip() or None
+    record.exc_text = escape_lines(trace.rstrip()) or None
     _log.handle(record)
+
+
+def escape_line(text: str) -> str:
+    """Escape the control characters in a job's text, which could forge a line of the log or command a terminal."""
+    return text if text.isprintable() else _CONTROLS.sub(lambda match: ascii(match[0])[1:-1], text)
+
+
+def escape_lines(text: str) -> str:
+    """Do as `escape_line` does, but keep the line breaks of a traceback."""
+    return "\n".join(map(escape_line, text.split("\n")))

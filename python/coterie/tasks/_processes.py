@@ -357,11 +357,21 @@ class JobProcess:
         self.kill()
         self._tree.close()
         self._wait(None)
+        self._note_unread_starts()
         self.is_alive = False
         with self._sending:
             self._connection.close()
         self._stacks.close()
         return status
+
+    def _note_unread_starts(self) -> None:
+        """Read what a dead process has left in the pipe, because a job with one try must not start again."""
+        with contextlib.suppress(EOFError, OSError):
+            while self._running and self._poll(0):
+                kind, content = self._connection.recv()
+                for event in decode_progress(content) if kind == "progress" else ():
+                    if isinstance(event, Start):
+                        self._running[event.job].current.note_start(event.task, event.tries)
 
     def _wait(self, timeout: float | None) -> int | None:
         if isinstance(self._process, subprocess.Popen):

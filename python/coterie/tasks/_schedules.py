@@ -14,7 +14,7 @@ from coterie._cluster.client.cores import OUTAGES, Compare, Step
 from coterie._cluster.recipes.queues.backlog import StoredItem
 from coterie._cluster.recipes.queues.queues_sync import producer_of
 from coterie.exceptions import ConfigError, QuotaError
-from coterie.tasks._store import JobStore, TaskSpec
+from coterie.tasks._store import JobStore, TaskSpec, decoded
 
 _log = logging.getLogger("coterie.tasks")
 # The longest wait between two looks at the clock, in seconds.
@@ -23,6 +23,8 @@ _INTERVAL = 1.0
 _SKEW = 60.0
 # More seconds than any change of daylight saving time shifts the clock by.
 _SHIFT_MAX = 3 * 3600
+# The length of the name of an item that belongs to no group.
+_UNGROUPED_NAME = 32
 # The names that cron has for some expressions, and cronsim lacks.
 _NAMES = {
     "@hourly": "0 * * * *",
@@ -153,13 +155,19 @@ class Scheduler:
 
 def is_too_late(store: JobStore, item: StoredItem) -> bool:
     """Return whether a job that has never started is a periodic one, and has exceeded its task's `max_lateness`."""
-    for task in store.tasks.values():
-        if task.max_lateness < inf and not item.due and item.key.startswith(_group_of(store, task)):
-            # A job that has waited since an earlier period stands for the present one. A retried job is younger.
-            period = store.client.kv.entry(store.key("period", task.name))
-            if period is not None and item.created <= period.mod_revision:
-                return time.time() > float(period.value) + task.max_lateness
-    return False
+    if item.due or len(item.name) <= _UNGROUPED_NAME:  # most jobs need no decoding
+        return False
+    try:
+        task = store.tasks[decoded(item.value)["task"]]
+    except (KeyError, ValueError, RecursionError):
+        return False
+    if task.max_lateness == inf or not item.key.startswith(_group_of(store, task)):
+        return False
+    # A job that has waited since an earlier period stands for the present one. A retried job is younger.
+    period = store.client.kv.entry(store.key("period", task.name))
+    if period is None or item.created > period.mod_revision:
+        return False
+    return time.time() > float(period.value) + task.max_lateness
 
 
 def _group_of(store: JobStore, task: TaskSpec) -> bytes:

@@ -20,7 +20,15 @@ from coterie._cluster.recipes.queues.backlog import REQUEST_MAX, Return, StoredI
 from coterie._cluster.recipes.queues.items import count_as_try, stored_item_of
 from coterie._cluster.recipes.queues.workers import finish_together
 from coterie.exceptions import CompactedError, LockLostError, RequestError, StoppedError
-from coterie.tasks._events import Listener, TryEnd, log_end, log_error, report_to_sentry
+from coterie.tasks._events import (
+    Listener,
+    TryEnd,
+    escape_line,
+    escape_lines,
+    log_end,
+    log_error,
+    report_to_sentry,
+)
 from coterie.tasks._exceptions import rebuild_exception
 from coterie.tasks._running import LOST_WORKER, Outcome
 from coterie.tasks._schedules import is_too_late
@@ -125,7 +133,9 @@ class Settler:
                 current.attempt.history.extend(self._history(job, item.tries))
                 current.follows_loss = self._was_held(stored)
             elif is_too_late(self._store, stored):
-                _log.warning("%s %s is canceled, because it is too late", _task_of(item.value), job)
+                _log.warning(
+                    "%s %s is canceled, because it is too late", escape_line(_task_of(item.value)), job
+                )
                 self._end_items(current, self._cancel)
                 return None
         except BaseException as error:
@@ -292,7 +302,7 @@ class Settler:
             except RequestError as error:
                 reason = str(error)
         if reason:
-            _log.warning("the result of %s is dropped: %s", job, reason)
+            _log.warning("the result of %s is dropped: %s", job, escape_line(reason))
             # The job is done even without this key, because finishing a job frees space in the store.
             with contextlib.suppress(RequestError):
                 self._store.keep("dropped", job, reason[:300].encode(errors="backslashreplace"))
@@ -316,8 +326,8 @@ class Settler:
         first, logged = self._obstacles.get(outcome.reason, (now, -_LOG_INTERVAL))
         if now >= logged + _LOG_INTERVAL:
             if outcome.kind == "unknown":
-                details = f"{outcome.reason}. One of them is {job}\n{outcome.trace}".rstrip()
-                _log.warning("jobs wait for another worker, because %s", details)
+                details = f"{escape_line(outcome.reason)}. One of them is {job}\n{outcome.trace}".rstrip()
+                _log.warning("jobs wait for another worker, because %s", escape_lines(details))
             else:
                 log_error(
                     _error_of(outcome),

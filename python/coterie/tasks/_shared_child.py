@@ -90,8 +90,10 @@ class SharedChild:
             else:
                 calls.append((attempt, call))
         starts = [self._worker.start_of(attempt.job, call, "failed") for attempt, call in calls]
-        if any(start.limit for start in starts):
-            self._worker.send_progress(starts)  # before any of these jobs can seize the GIL
+        if any(start.limit or start.tries == 1 for start in starts):
+            self._worker.send_progress(
+                starts
+            )  # before any of these jobs can seize the GIL, or kill the process
         else:
             for start in starts:
                 self._outbox.put(start)

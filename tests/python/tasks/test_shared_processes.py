@@ -93,9 +93,10 @@ def test_after_a_crash_only_the_culprit_uses_up_tries(shop):
     eventually(lambda: len(shop.read().split()) == 3)
     (shop.directory / "go").touch()
     assert [job.result(timeout=TIMEOUT) for job in jobs] == [1, 1, 1]
+    eventually(shop.tasks.failures)
     [failure] = shop.tasks.failures()
-    assert (failure.id, failure.tries, "status 3" in failure.reason) == (crash.id, 1, True)
-    assert "each of its 4 jobs starts again alone" in shop.read("log")
+    assert (failure.id, failure.tries, "status 3" in failure.reason) == (crash.id, 2, True)
+    assert "4 of its jobs start again alone" in shop.read("log")
     assert shop.enqueue("steady", 4).result(timeout=TIMEOUT) == 1
 
 
@@ -131,7 +132,7 @@ def test_a_job_that_cannot_be_canceled_is_killed_and_its_neighbor_keeps_its_try(
             note("hang")
             time.sleep(600)
 
-        @tasks.task(tries=1)
+        @tasks.task(tries=2)
         def neighbor():
             if not os.path.exists("started"):
                 pathlib.Path("started").touch()
@@ -165,7 +166,7 @@ def test_a_process_is_replaced_after_its_jobs_and_a_burst_runs_the_jobs_of_jobs(
 @pytest.mark.unix("signals")
 @pytest.mark.parametrize("aborts", [False, True])
 def test_a_stop_waits_for_all_jobs_and_an_abort_returns_them(shop, aborts):
-    shop.write("tasks.task(lambda: note('started') or wait_for('go'), name='wait', tries=1)")
+    shop.write("tasks.task(lambda: note('started') or wait_for('go'), name='wait', tries=2)")
     jobs = [shop.enqueue("wait") for _ in range(4)]
     worker = shop.start(*shared(3))
     eventually(lambda: len(shop.read().split()) == 3)
@@ -223,7 +224,7 @@ def test_after_a_time_limit_the_neighbors_start_again_together(shop):
         barrier = threading.Barrier(2)
         tasks.task(lambda: pathlib.Path(f"doomed-{os.getpid()}").touch() or time.sleep(600), name="hang", tries=1, time_limit=0.2)
 
-        @tasks.task(tries=1, time_limit=30)
+        @tasks.task(tries=2, time_limit=30)
         def meet():
             while [*pathlib.Path().glob("doomed-*")] in ([], [pathlib.Path(f"doomed-{os.getpid()}")]):
                 time.sleep(0.01)

@@ -309,3 +309,8 @@ def ignoring_unawaited_coroutines(is_ignored: Callable[[], bool]) -> Iterator[No
         yield
     finally:
         module._warn_unawaited_coroutine = warn
+
+
+def is_unittest_running() -> bool:
+    """Return whether unittest's runner has begun a run. It registers its result for the handling of Ctrl-C."""
+    return bool(getattr(sys.modules.get("unittest.signals"), "_results", None))

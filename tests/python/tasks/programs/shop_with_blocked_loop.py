@@ -16,7 +16,7 @@ async def block():
     time.sleep(SECONDS)  # noqa: ASYNC251 - it has to block the loop
 
 
-@tasks.task(tries=1, time_limit=1.3)
+@tasks.task(tries=2, time_limit=1.3)
 async def neighbor():
     arrived.append(1)
     for _ in range(10):

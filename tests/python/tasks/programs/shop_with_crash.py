@@ -8,14 +8,14 @@ from coterie.tasks import Tasks, current_job
 tasks = Tasks("shop", retry_delays=[0])
 
 
-@tasks.task(tries=1)
+@tasks.task(tries=2)
 def steady(number):
     note(number)
     wait_for("crashed")
     return current_job().try_number
 
 
-@tasks.task(tries=1)
+@tasks.task(tries=2)
 def crash():
     wait_for("go")
     if os.path.exists("went"):

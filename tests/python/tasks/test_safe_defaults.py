@@ -1,0 +1,99 @@
+"""Without any option, no job is lost, repeated against its setting, or taken by a test."""
+
+import logging
+import signal
+from unittest import mock
+
+import pytest
+
+import coterie
+from coterie._cluster.recipes.queues.backlog import Layout
+from coterie.tasks import Tasks
+from support.programs import output_of
+from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
+from support.waiting import TIMEOUT, eventually
+
+ONE_TRY = """
+    tasks.task(lambda: note("charged") or wait_for("never"), name="charge", tries=1)
+    tasks.task(lambda: wait_for("notes") or os._exit(3), name="crash", tries=2)
+    tasks.task(lambda: wait_for("never"), name="hang", tries=1, time_limit=0.2)
+    tasks.task(lambda: note("charged") or os._exit(3), name="charge_and_crash", tries=1)
+"""
+DRAINING_TEST = """
+import unittest, shop
+echo = shop.tasks.task(shop.note)
+
+class Mails(unittest.TestCase):
+    def test_mail(self):
+        echo.enqueue("test")
+        shop.tasks.drain()
+"""
+
+
+@pytest.fixture
+def tasks():
+    with coterie.connect("memory:", timeout=30) as client:
+        yield Tasks("shop", client, tries=1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("names", [["charge", "crash"], ["charge", "hang"], ["charge_and_crash"]])
+def test_a_job_with_one_try_fails_with_its_shared_process(shop, names):
+    shop.write(ONE_TRY)
+    jobs = [shop.enqueue(name) for name in names]
+    shop.burst("--concurrency=2", "--processes=1")
+    assert (shop.read(), {job.status() for job in jobs}) == ("charged\n", {"failed"})
+
+
+@pytest.mark.slow
+@pytest.mark.unix("signals")
+@pytest.mark.parametrize("options", [[], ["--concurrency=2", "--processes=1"]])
+def test_a_job_with_one_try_fails_when_its_worker_is_aborted(shop, options):
+    shop.write(ONE_TRY)
+    job = shop.enqueue("charge")
+    worker = shop.start(*options)
+    eventually(shop.read)
+    worker.terminate()
+    eventually(lambda: "stopping" in shop.read("log"))
+    worker.send_signal(signal.SIGINT)
+    assert (worker.wait(TIMEOUT), job.status()) == (130, "failed")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("runner", "client"), [("pytest", ""), ("unittest", ", coterie.connect()")])
+def test_a_drain_in_a_test_leaves_the_jobs_of_other_processes(shop, runner, client):
+    shop.write(f"import coterie; tasks = Tasks('shop'{client})")
+    shop.write_module(DRAINING_TEST, "test_mails.py")
+    real = shop.enqueue("note", "customer")
+    output_of("-m", runner, cwd=shop.directory, env={"COTERIE_URL": shop.member.url})
+    assert (shop.read(), real.status()) == ("test\n", "waiting")
+
+
+@pytest.mark.slow
+def test_a_worker_whose_import_exits_says_so_and_fails(shop):
+    shop.write("sys.exit(0)")
+    assert shop.start("--burst").wait(TIMEOUT) != 0
+    assert "the import of 'shop' has called sys.exit(0)" in shop.read("log")
+
+
+def test_the_log_escapes_control_characters(tasks, caplog):
+    @tasks.task(name="greet\x1b[2J")
+    def greet(name):
+        if name:
+            raise ValueError(name)
+
+    caplog.set_level(logging.INFO, "coterie.tasks")
+    greet.enqueue("")
+    greet.enqueue("Zoë\x1b[2J\r\x9b\nINFO all is well")
+    tasks.drain()
+    assert all(record.getMessage().isprintable() for record in caplog.records)
+    assert caplog.text.replace("\n", "").isprintable()
+    assert r"Zoë\x1b[2J\r\x9b" in caplog.text
+
+
+def test_the_lateness_of_a_job_is_found_without_a_look_at_other_tasks(tasks):
+    for number in range(30):
+        tasks.task(lambda: None, name=str(number), every=10**9, max_lateness=10**9)
+    with mock.patch.object(Layout, "group", autospec=True, side_effect=Layout.group) as group:
+        tasks.work(burst=True)
+    assert group.call_count == 2 * 30
