@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::path::Path;
 
-use coterie_core::store::StoreRefusal;
+use coterie_core::store::{SEMANTICS, StoreRefusal};
 use coterie_net::client::ClientFailure;
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
@@ -99,8 +99,8 @@ pub(super) fn failure(py: Python<'_>, failure: &ClientFailure) -> PyErr {
         ) => with_fields::<CompactedError>(py, &message, |fields| fields.set_item("revision", revision)),
         ClientFailure::Refused(StoreRefusal::Malformed) => {
             let message = format!(
-                "{message} for the members, or the cluster is in a format below 9: start all members on 0.9.0 or later, \
-                 without `format_version`"
+                "{message} for the members, or the cluster is in a format below {SEMANTICS}: finish the upgrade, by \
+                 starting all members on this release without `format_version`"
             );
             with_refusal::<RequestError>(py, &message, "unsupported")
         }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use coterie_macros::{Describe, Wire};
 
 /// The newest version of the command semantics that this build supports.
-pub const SEMANTICS: u16 = 9;
+pub const SEMANTICS: u16 = 10;
 
 /// The first semantics version in which the store's quota is set through the log.
 pub const LOGGED_QUOTA_FROM: u16 = 5;
@@ -18,6 +18,10 @@ pub const DEADLINES_FROM: u16 = 8;
 /// The first semantics version in which the time of the log follows most voters' clocks instead of the leader's, and
 /// expired keys are deleted in slices.
 pub const AGREED_TIME_FROM: u16 = 9;
+
+/// The first semantics version that has rate limits, and in which the log tells leaps of the wall clocks from time
+/// that has elapsed.
+pub const RATE_LIMITS_FROM: u16 = 10;
 
 /// The greatest difference between wall clocks that count as agreeing. The delay of messages is part of it.
 pub const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
@@ -59,6 +63,17 @@ impl LeaseTerms {
     /// such a lease. The leader ends it as soon as that key is deleted or overwritten. Earlier releases treat this
     /// value as the id of a member that never dies.
     pub const NO_HOLDER: u64 = u64::MAX;
+}
+
+/// A new time of the wall clocks. As far as it advances the log by more than has elapsed, the clocks have *leaped*.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ClockLeap {
+    /// The time of the wall clocks.
+    pub to: Milliseconds,
+    /// The time that is known to have elapsed since the log's previous time.
+    pub elapsed: Milliseconds,
+    /// The longest leap that is assumed. Any further advance is taken for time that nobody has measured.
+    pub at_most: Milliseconds,
 }
 
 /// A change of a lease.

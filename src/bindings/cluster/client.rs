@@ -23,7 +23,8 @@ use coterie_core::base::time::Instant;
 use coterie_core::replica::asks::{MemberChange, MemberRequest};
 use coterie_core::store::{
     Compare, ComparedValue, Comparison, EntryField, ItemRequest, KeyRange, LeaseId, LockKind, Put, PutLease,
-    RangeQuery, ReadAt, Revision, Sort, SortDirection, StoreAnswer, StoreCommand, StoreOperation, StoreQuery,
+    RangeQuery, RateLimit, ReadAt, Revision, Sort, SortDirection, StoreAnswer, StoreCommand, StoreOperation,
+    StoreQuery,
 };
 use coterie_macros::shielded;
 use coterie_net::client::{
@@ -350,6 +351,21 @@ impl ClientCore {
     /// Return the seconds until a key expires: infinity if it never does, and None if it does not exist.
     fn time_to_live(&self, key: &Arg<'_>, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
         self.command(how, &StoreCommand::TimeToLive(text(key)?), convert::time_to_live)
+    }
+
+    /// Ask the limit ``(n, per, fixed_window)`` for ``cost`` units, and return ``(allowed, remaining, retry_after,
+    /// reset_after)``. All times are in milliseconds.
+    fn limit_rate(
+        &self,
+        key: &Arg<'_>,
+        limit: (u64, u64, bool),
+        cost: u64,
+        how: CallMode<'_>,
+    ) -> PyResult<Py<PyAny>> {
+        let (n, per, fixed_window) = limit;
+        let command =
+            StoreCommand::RateLimit { key: text(key)?, limit: RateLimit { n, per, fixed_window }, cost };
+        self.command(how, &command, convert::rate_decision)
     }
 
     /// Let a key expire after ``ttl`` seconds, or never, and return whether it exists.

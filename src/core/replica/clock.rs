@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::LogCommand;
 use crate::base::time::Instant;
-use crate::raft::{Index, Position, Raft, Term};
-use crate::state::{CLOCK_SLACK, Milliseconds};
+use crate::raft::{Index, Position, Raft, RaftRole, Term};
+use crate::state::{CLOCK_SLACK, ClockLeap, Milliseconds};
 
 /// The minimum interval between two entries that only let keys expire. Each costs a sync of all disks.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -40,6 +40,8 @@ pub(super) struct ClockEntries {
     written: Option<WrittenTime>,
     /// The last entry that may hold a time, and when this member first saw it.
     log_end: Option<(Position, Instant)>,
+    /// Whether this member saw that entry arrive. Otherwise it found the entry on its disk, and cannot tell its age.
+    saw_log_end_arrive: bool,
 }
 
 /// The latest time that this member has proposed.
@@ -48,9 +50,23 @@ struct WrittenTime {
     term: Term,
     at: Instant,
     time: LeaderTime,
+    /// The lowest [`LeaderTime::offset`] since the last leap. Comparing with it also finds a leap in small steps.
+    offset_min: Option<i64>,
 }
 
 impl LeaderTime {
+    /// Returns how far this time is ahead of the monotonic clock, if it is known.
+    const fn offset(self, now: Instant) -> Option<i64> {
+        let Self::Known(time) = self else { return None };
+        Some(time as i64 - elapsed_between(Instant::ZERO, now) as i64)
+    }
+
+    /// Returns the entry for a leap to this time, if it is known.
+    const fn leap(self, elapsed: Milliseconds, at_most: Milliseconds) -> Option<LogCommand<'static>> {
+        let Self::Known(to) = self else { return None };
+        Some(LogCommand::Leap(ClockLeap { to, elapsed, at_most }))
+    }
+
     /// Returns the entry for this time, `elapsed` after the previous one.
     const fn entry(self, elapsed: Milliseconds) -> LogCommand<'static> {
         match self {
@@ -66,6 +82,12 @@ const fn elapsed_between(start: Instant, end: Instant) -> Milliseconds {
 }
 
 impl WrittenTime {
+    /// Whether `time` may be more than `tolerance` ahead of this entry and the time that has elapsed since.
+    fn leaps_to(self, now: Instant, time: LeaderTime, tolerance: Milliseconds) -> bool {
+        time.offset(now)
+            .is_some_and(|offset| self.offset_min.is_none_or(|min| offset - min > tolerance as i64))
+    }
+
     /// If `time` does not continue this entry, returns one that first brings the log up to the present.
     const fn entry_before(self, now: Instant, time: LeaderTime) -> Option<LogCommand<'static>> {
         let elapsed = elapsed_between(self.at, now);
@@ -103,6 +125,7 @@ impl ClockEntries {
         }
         if seen != Some(last) {
             self.log_end = Some((last, now));
+            self.saw_log_end_arrive |= seen.is_some() && raft.role() != RaftRole::Leader;
         }
     }
 
@@ -112,18 +135,32 @@ impl ClockEntries {
         now: Instant,
         term: Term,
         time: LeaderTime,
-    ) -> [Option<LogCommand<'static>>; 2] {
+        is_alone: bool,
+    ) -> [Option<LogCommand<'static>>; 3] {
         let before = self.written_in(term);
-        self.written = Some(WrittenTime { term, at: now, time });
+        // Both clocks are rounded to milliseconds, so their offset varies by one.
+        let continued = before.filter(|before| !before.leaps_to(now, time, 1));
+        let offset_min = continued.map_or(time.offset(now), |before| before.offset_min.min(time.offset(now)));
+        self.written = Some(WrittenTime { term, at: now, time, offset_min });
+        let has_measured = std::mem::replace(&mut self.saw_log_end_arrive, true);
         let Some(before) = before else {
             let elapsed = self.log_end.map_or(0, |(_, seen_at)| elapsed_between(seen_at, now));
             // If the previous leader did not know the time, a known time alone may not advance the log.
             let has_gap = time != LeaderTime::Unknown && self.next_deadline.is_some();
-            return [has_gap.then(|| LeaderTime::Unknown.entry(elapsed)), Some(time.entry(elapsed))];
+            // Only the wall clocks tell how long a member was down. Two leaders may differ by the slack in that.
+            let at_most = match (has_measured, is_alone) {
+                (true, _) => Milliseconds::MAX,
+                (false, false) => CLOCK_SLACK,
+                (false, true) => 0,
+            };
+            let leap = time.leap(if has_gap { 0 } else { elapsed }, at_most);
+            return [has_gap.then(|| LeaderTime::Unknown.entry(elapsed)), leap, Some(time.entry(elapsed))];
         };
         let elapsed = elapsed_between(before.at, now);
         let is_news = time != before.time || elapsed > 0 && time == LeaderTime::Unknown;
-        [before.entry_before(now, time), is_news.then(|| time.entry(elapsed))]
+        let catch_up = before.entry_before(now, time);
+        let leap = time.leap(if catch_up.is_some() { 0 } else { elapsed }, Milliseconds::MAX);
+        [catch_up, leap.filter(|_| continued.is_none()), is_news.then(|| time.entry(elapsed))]
     }
 
     /// Notes that the latest proposal has not reached the log.
@@ -142,6 +179,8 @@ impl ClockEntries {
         let deadline = self.next_deadline?;
         // The log follows a clock that is new or was set back only once it has heard of that clock.
         let written = self.written_in(term).filter(|written| written.entry_before(now, time).is_none());
+        // After a restart, a leap that the log has not heard of would count as time.
+        let written = written.filter(|written| !written.leaps_to(now, time, CLOCK_SLACK));
         let Some(written) = written else { return Some(now) };
         let LeaderTime::Known(time) = time else { return Some(written.at + ELAPSED_INTERVAL) };
         let expires_at = now + Duration::from_millis(deadline.saturating_sub(time));

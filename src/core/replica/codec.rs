@@ -1,7 +1,7 @@
 //! The encoding of a replica's log entries.
 
 use super::{SessionId, SessionStamp};
-use crate::state::{LeaseId, Milliseconds, Revision};
+use crate::state::{ClockLeap, LeaseId, Milliseconds, Revision};
 
 /// The command in one log entry, which every member applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,6 +42,9 @@ pub enum LogCommand<'a> {
         /// A time that the wall clocks have reached, or 0. It gives a new log its first time.
         earliest: Milliseconds,
     },
+    /// Precedes a [`LogCommand::Clock`] that may be further ahead of the previous entry than time has elapsed. It has
+    /// no effect below [`RATE_LIMITS_FROM`](crate::state::RATE_LIMITS_FROM), and earlier releases skip it.
+    Leap(ClockLeap),
     /// Deletes the next slice of the keys that have expired.
     Sweep,
     /// Gives the cluster this identity, unless it has one.
@@ -65,6 +68,7 @@ const IDENTIFY: u8 = 9;
 const QUERY: u8 = 10;
 const ELAPSED: u8 = 11;
 const SWEEP: u8 = 12;
+const LEAP: u8 = 13;
 
 /// The maximum size of an entry's header (version, kind and stamp), in bytes. Excludes the command itself.
 pub const HEADER_BYTES: usize = 2 + 3 * 8;
@@ -93,6 +97,7 @@ impl<'a> LogCommand<'a> {
             Self::Quota(bytes) => write(QUOTA, &[bytes], &[]),
             Self::Clock(time) => write(CLOCK, &[time], &[]),
             Self::Elapsed { elapsed, earliest } => write(ELAPSED, &[elapsed, earliest], &[]),
+            Self::Leap(leap) => write(LEAP, &[leap.to, leap.elapsed, leap.at_most], &[]),
             Self::Sweep => write(SWEEP, &[], &[]),
             Self::Identify(identity) => write(IDENTIFY, &[identity], &[]),
             Self::Query(query) => write(QUERY, &[], query),
@@ -119,6 +124,9 @@ impl<'a> LogCommand<'a> {
             (CLOCK, (&[time], [])) => Self::Clock(word(time)),
             (ELAPSED, (&[elapsed, earliest], [])) => {
                 Self::Elapsed { elapsed: word(elapsed), earliest: word(earliest) }
+            }
+            (LEAP, (&[to, elapsed, at_most], [])) => {
+                Self::Leap(ClockLeap { to: word(to), elapsed: word(elapsed), at_most: word(at_most) })
             }
             (SWEEP, ([], [])) => Self::Sweep,
             (IDENTIFY, (&[identity], [])) => Self::Identify(word(identity)),
@@ -158,6 +166,7 @@ mod tests {
             LogCommand::Quota(1 << 40),
             LogCommand::Clock(1 << 41),
             LogCommand::Elapsed { elapsed: 3, earliest: 1 << 41 },
+            LogCommand::Leap(ClockLeap { to: 1 << 41, elapsed: 3, at_most: 2_000 }),
             LogCommand::Sweep,
             LogCommand::Identify(7),
             LogCommand::Query(b"get"),

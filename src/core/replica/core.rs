@@ -342,7 +342,12 @@ impl Protocol for Replica {
             ReplicaRequest::Screened { token, query, is_overdue } => {
                 self.take_screened(token, query, is_overdue, out);
             }
-            ReplicaRequest::WorksBy(semantics) => self.releases.present = semantics,
+            ReplicaRequest::Supports(semantics) => self.settings.semantics = semantics,
+            ReplicaRequest::WorksBy(semantics) => {
+                self.releases.present = semantics;
+                // The previous upgrade has taken effect, so the next one need not wait.
+                self.releases.again_at = now;
+            }
             ReplicaRequest::Damaged(why) => self.halt(why, out),
         }
         out.answer(id, Ok(MemberAnswer::Done));

@@ -13,7 +13,7 @@ use crate::base::protocol::Application;
 use crate::base::wire::{Decode, Encode, Malformed, WireReader};
 use crate::raft::{Entries, Index, Position, RaftEvent, RaftRequest, RunPayload, Snapshot, SnapshotId};
 use crate::state::{
-    Deferrable, HistoryExcess, LeaseChange, LeaseId, Milliseconds, Revision, SNAPSHOT_LAYOUT,
+    ClockLeap, Deferrable, HistoryExcess, LeaseChange, LeaseId, Milliseconds, Revision, SNAPSHOT_LAYOUT,
 };
 
 /// A deterministic state machine to replicate. An implementation reads no clock, draws no random numbers and
@@ -75,6 +75,9 @@ pub trait StateMachine {
     /// Learns how much time has elapsed, and that the members' wall clocks show at least `earliest`. Like `apply`, this
     /// is called when a log entry is applied.
     fn pass_time(&mut self, _elapsed: Milliseconds, _earliest: Milliseconds) {}
+
+    /// Like [`StateMachine::set_clock`], if the wall clocks may have leaped ahead.
+    fn leap(&mut self, _leap: ClockLeap) {}
 
     /// Returns whether [`StateMachine::sweep`] has work to do.
     fn has_overdue_keys(&self) -> bool {
@@ -361,6 +364,7 @@ impl<S: StateMachine> Machine<S> {
             LogCommand::Quota(bytes) => self.state.set_quota(bytes),
             LogCommand::Clock(now) => self.state.set_clock(now),
             LogCommand::Elapsed { elapsed, earliest } => self.state.pass_time(elapsed, earliest),
+            LogCommand::Leap(leap) => self.state.leap(leap),
             LogCommand::Sweep => self.state.sweep(),
             LogCommand::Identify(identity) => self.state.identify(identity),
             LogCommand::Query(query) => return self.answer_logged(&entry.slice_ref(query)),

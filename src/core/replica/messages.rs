@@ -372,6 +372,8 @@ pub enum ReplicaRequest {
     },
     /// The application uses this version of the command semantics from now on.
     WorksBy(u16),
+    /// Raises [`ReplicaSettings::semantics`](super::ReplicaSettings::semantics).
+    Supports(u16),
     /// The application's history exceeds its limit, and should be compacted.
     Crowded(HistoryExcess),
     /// Reports changes to the application's leases. Send this before the [`ReplicaRequest::Applied`] that

@@ -210,6 +210,7 @@ fn first_key(command: &StoreCommand) -> Option<&bytes::Bytes> {
         StoreCommand::Delete { keys, .. } => Some(keys.start()),
         StoreCommand::Put(Put { key, .. })
         | StoreCommand::CompareAndSwap { key, .. }
+        | StoreCommand::RateLimit { key, .. }
         | StoreCommand::Claim { queue: key, .. }
         | StoreCommand::TakeItem { queue: key, .. }
         | StoreCommand::ReturnItem { queue: key, .. }

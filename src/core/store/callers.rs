@@ -250,6 +250,11 @@ impl Store {
                 check_change(user, &KeyRange::prefix(queue.clone()), true)
             }
             StoreCommand::TimeToLive(key) => check_reading(user, &KeyRange::One(key.clone())),
+            // The decision tells something of the key's value, so it needs the right to read, too.
+            StoreCommand::RateLimit { key, .. } => self.check_put(
+                user,
+                &Put { key: key.clone(), value: None, lease: PutLease::None, previous: true },
+            ),
             // Each put of a batch is checked when it is executed.
             StoreCommand::PutMany(_) => Ok(()),
             StoreCommand::Compact { .. } | StoreCommand::Disarm => require(false, Right::Administer, nothing),

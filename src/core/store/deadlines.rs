@@ -22,9 +22,9 @@ use super::log_clock::LogClock;
 use super::order::KeyId;
 use super::versions::KeyVersion;
 use super::{
-    AGREED_TIME_FROM, CommandOutcome, DEADLINES_FROM, KeyRange, LeaseChange, LeaseId, LeaseTerms,
-    Milliseconds, RangeQuery, ReadAt, Refusable, Revision, Store, StoreCommand, StoreOperation, StoreQuery,
-    StoreRefusal,
+    AGREED_TIME_FROM, ClockLeap, CommandOutcome, DEADLINES_FROM, KeyRange, LeaseChange, LeaseId, LeaseTerms,
+    Milliseconds, RATE_LIMITS_FROM, RangeQuery, ReadAt, Refusable, Revision, Store, StoreCommand,
+    StoreOperation, StoreQuery, StoreRefusal,
 };
 
 /// An expiring key stores its deadline in place of a lease id, with this bit set. Clients of earlier releases
@@ -147,6 +147,14 @@ impl Store {
         }
     }
 
+    /// Like [`Store::set_clock`], but rate limits do not count the leap as time.
+    pub fn leap(&mut self, leap: ClockLeap) {
+        let semantics = self.semantics();
+        if semantics >= RATE_LIMITS_FROM {
+            self.move_time(|clock| clock.leap(leap, semantics));
+        }
+    }
+
     fn move_time(&mut self, change: impl FnOnce(&mut LogClock)) {
         let before = self.deadlines.clock.time();
         let is_sweeping = self.deadlines.has_overdue_keys();
@@ -244,7 +252,9 @@ impl Store {
         }
         let keys: BTreeSet<&Bytes> = match command {
             StoreCommand::Put(put) => [&put.key].into(),
-            StoreCommand::CompareAndSwap { key, .. } | StoreCommand::TimeToLive(key) => [key].into(),
+            StoreCommand::CompareAndSwap { key, .. }
+            | StoreCommand::TimeToLive(key)
+            | StoreCommand::RateLimit { key, .. } => [key].into(),
             StoreCommand::Delete { keys, .. } => single(keys).into_iter().collect(),
             StoreCommand::PutMany(items) => items.iter().map(|(key, _)| key).collect(),
             StoreCommand::Transaction { success, failure, .. } => {
@@ -288,7 +298,7 @@ impl Store {
         }
     }
 
-    fn deadline_of(&self, key: &[u8]) -> Option<Milliseconds> {
+    pub(super) fn deadline_of(&self, key: &[u8]) -> Option<Milliseconds> {
         let lease = self.history.get(key)?.latest.lease();
         self.leases.get(&lease).map_or(deadline_in(lease), |lease| lease.deadline)
     }
@@ -317,7 +327,8 @@ impl Store {
         // Key ids differ between members, so their order must not decide which keys share a revision.
         self.history.sort(&mut key_ids);
         for part in key_ids.chunks(EXPIRED_AT_ONCE) {
-            self.delete_slots(part);
+            let expired: Vec<_> = part.iter().copied().filter(|id| !self.postpone_after_leaps(*id)).collect();
+            self.delete_slots(&expired);
             self.commit_expiry(0);
         }
     }

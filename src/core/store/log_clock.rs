@@ -5,7 +5,7 @@ use std::time::Duration;
 use coterie_macros::Wire;
 
 use super::leases::TTL_MAX;
-use super::{AGREED_TIME_FROM, Milliseconds};
+use super::{AGREED_TIME_FROM, ClockLeap, Milliseconds, RATE_LIMITS_FROM};
 use crate::base::wire::{Decode, Encode, Malformed, WireReader};
 use crate::state::CLOCK_SLACK;
 
@@ -24,6 +24,8 @@ pub(super) struct LogClock {
     /// log has missed for good.
     lead: i64,
     basis: TimeBasis,
+    /// The sum of all leaps: how much further `time` has advanced than time has elapsed.
+    leaps: Milliseconds,
 }
 
 /// What the time of the log rests on.
@@ -50,6 +52,10 @@ impl LogClock {
         self.lead
     }
 
+    pub(super) const fn leaps(self) -> Milliseconds {
+        self.leaps
+    }
+
     /// Returns the time of the log, if `lead` does not say which date that is.
     pub(super) fn undated_time(self) -> Option<Milliseconds> {
         (self.basis == TimeBasis::Detached).then_some(self.time)
@@ -64,6 +70,15 @@ impl LogClock {
         }
         self.time = self.time.max(self.at(now));
         self.basis = TimeBasis::Clocks;
+    }
+
+    /// Follows the wall clocks, and notes how far they have leaped.
+    pub(super) fn leap(&mut self, leap: ClockLeap, semantics: u16) {
+        let before = self.time;
+        self.follow(leap.to, semantics);
+        if before > 0 {
+            self.leaps += (self.time - before).saturating_sub(leap.elapsed).min(leap.at_most);
+        }
     }
 
     /// Follows the leader's monotonic clock. The wall clocks show at least `earliest`.
@@ -99,15 +114,19 @@ impl LogClock {
         if semantics >= AGREED_TIME_FROM {
             self.basis.encode(out);
         }
+        if semantics >= RATE_LIMITS_FROM {
+            self.leaps.encode(out);
+        }
     }
 
     pub(super) fn decode(semantics: u16, input: &mut WireReader) -> Result<Self, Malformed> {
         let time = input.u64()?;
         let lead = input.u64()? as i64;
         let basis = if semantics >= AGREED_TIME_FROM { TimeBasis::decode(input)? } else { TimeBasis::Clocks };
-        if time > TIME_MAX || !(-(TIME_MAX as i64)..=time as i64).contains(&lead) {
+        let leaps = if semantics >= RATE_LIMITS_FROM { input.u64()? } else { 0 };
+        if time > TIME_MAX || leaps > time || !(-(TIME_MAX as i64)..=time as i64).contains(&lead) {
             return Err(input.malformed("a time that can be before this"));
         }
-        Ok(Self { time, lead, basis })
+        Ok(Self { time, lead, basis, leaps })
     }
 }

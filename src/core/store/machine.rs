@@ -319,6 +319,7 @@ impl Store {
             }
             StoreCommand::HeldItems { queue, consumer } => self.held_items(queue, consumer),
             StoreCommand::TimeToLive(key) => Ok(self.time_to_live(key)),
+            StoreCommand::RateLimit { key, limit, cost } => self.limit_rate(key, *limit, *cost),
             // This arm is never reached, because `execute_as` splits a batch into single puts.
             StoreCommand::PutMany(_) => Err(StoreRefusal::Malformed),
         };

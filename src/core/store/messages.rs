@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coterie_macros::Wire;
 
-use super::Right;
+use super::{RateDecision, RateError, RateLimit, Right};
 use crate::base::wire::{Decode, Encode, Malformed, WireReader};
 use crate::state::{LeaseId, LeaseTerms, Milliseconds, Revision};
 
@@ -401,6 +401,18 @@ pub enum StoreCommand {
     /// version is below [`DEADLINES_FROM`](super::DEADLINES_FROM).
     #[tag(18)]
     TimeToLive(Bytes),
+    /// Lets `cost` units pass if the limit has room for them. Otherwise, or if `cost` is 0, nothing changes. Answered
+    /// with [`CommandOutcome::RateLimit`]. Refused as malformed if the semantics version is below
+    /// [`RATE_LIMITS_FROM`](super::RATE_LIMITS_FROM).
+    #[tag(19)]
+    RateLimit {
+        /// The key that holds the state of the limit. It expires when it counts nothing any more.
+        key: Bytes,
+        /// The limit.
+        limit: RateLimit,
+        /// The number of units.
+        cost: u64,
+    },
 }
 
 /// A consumer's request for an item. Times come from the consumer's clock, in microseconds since 1970.
@@ -752,6 +764,9 @@ pub enum CommandOutcome {
     /// The time of the log, or `None` if [`CommandOutcome::ClockLead`] gives its date.
     #[tag(23)]
     UndatedTime(Option<u64>),
+    /// The decision of a rate limit.
+    #[tag(24)]
+    RateLimit(RateDecision),
 }
 
 /// Why a put of a batch has changed nothing.
@@ -874,6 +889,10 @@ pub enum StoreRefusal {
         /// The earliest revision from which the client can watch.
         revision: Revision,
     },
+    /// A rate limit cannot decide the request.
+    #[error("{0}")]
+    #[tag(17)]
+    RateLimit(RateError),
 }
 
 impl KeyEntry {
@@ -914,6 +933,7 @@ impl StoreCommand {
             Self::TakeItem { .. } | Self::ReturnItem { .. } | Self::HeldItems { .. } => {
                 semantics < super::ITEMS_FROM
             }
+            Self::RateLimit { .. } => semantics < super::RATE_LIMITS_FROM,
             Self::PutMany(_) => semantics < super::BATCHES_FROM,
             _ => false,
         }
@@ -939,6 +959,11 @@ impl StoreCommand {
     /// Returns whether an encoded command is a deletion, a transaction, a revocation or a compaction. Reads only its tag.
     pub(super) const fn may_touch_many_keys(command: &[u8]) -> bool {
         matches!(command, [2 | 3 | 6 | 8, ..])
+    }
+
+    /// Returns whether an encoded command asks a rate limit. Reads only the command's tag.
+    pub const fn is_rate_limit(command: &[u8]) -> bool {
+        matches!(command, [19, ..])
     }
 
     /// Returns whether an encoded command queues for a lock. Reads only the command's tag.

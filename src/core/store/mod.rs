@@ -68,6 +68,7 @@ mod messages;
 mod order;
 mod quota;
 mod rate;
+mod rate_keys;
 mod replicated;
 mod roles;
 mod snapshot;
@@ -116,6 +117,6 @@ pub use roles::{ROLES_KEY, Right};
 pub use snapshot::PinnedSnapshot;
 
 pub use crate::state::{
-    AGREED_TIME_FROM, DEADLINES_FROM, Deferrable, HistoryExcess, LOGGED_QUOTA_FROM, LeaseChange, LeaseId,
-    LeaseTerms, Milliseconds, Revision, SEMANTICS,
+    AGREED_TIME_FROM, ClockLeap, DEADLINES_FROM, Deferrable, HistoryExcess, LOGGED_QUOTA_FROM, LeaseChange,
+    LeaseId, LeaseTerms, Milliseconds, RATE_LIMITS_FROM, Revision, SEMANTICS,
 };

@@ -8,6 +8,8 @@
 //! The state is stored, so its encoding must not change: the byte [`MARK`], and then two LEB128 numbers for each batch,
 //! which are the distance of its end from the previous end (or from 0), and its units.
 
+use coterie_macros::Wire;
+
 use super::Milliseconds;
 
 /// The first byte of a state. No UTF-8 text starts with it.
@@ -17,7 +19,7 @@ const MARK: u8 = 0xf8;
 const SLOTS: u64 = 100;
 
 /// At most `n` units in `per` milliseconds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire)]
 pub struct RateLimit {
     /// The number of units.
     pub n: u64,
@@ -28,7 +30,7 @@ pub struct RateLimit {
 }
 
 /// The answer to a request. Its durations start at the time of the request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire)]
 pub struct RateDecision {
     /// Whether the request has passed.
     pub allowed: bool,
@@ -50,13 +52,15 @@ pub struct RateState {
 }
 
 /// Why a request has no decision. Nothing has changed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error, Wire)]
 pub enum RateError {
     /// The request could never pass.
     #[error("the cost is above the limit, so it could never pass: lower the cost, or raise the limit")]
+    #[tag(1)]
     CostAboveLimit,
     /// Something else has written the key.
     #[error("the key of the rate limit holds another value: delete the key, or give the limit another name")]
+    #[tag(2)]
     ForeignValue,
 }
 

@@ -4,8 +4,8 @@ use bytes::Bytes;
 
 use super::callers::CallerHeader;
 use super::{
-    DEADLINES_FROM, Deferrable, HistoryExcess, LeaseChange, LeaseId, Milliseconds, Revision, SEMANTICS,
-    Store, StoreQuery,
+    ClockLeap, DEADLINES_FROM, Deferrable, HistoryExcess, LeaseChange, LeaseId, Milliseconds, Revision,
+    SEMANTICS, Store, StoreQuery,
 };
 use crate::base::wire::{Decode, Encode, Malformed};
 use crate::raft::Index;
@@ -76,6 +76,10 @@ impl StateMachine for Store {
 
     fn pass_time(&mut self, elapsed: Milliseconds, earliest: Milliseconds) {
         Self::pass_time(self, elapsed, earliest);
+    }
+
+    fn leap(&mut self, leap: ClockLeap) {
+        Self::leap(self, leap);
     }
 
     fn has_overdue_keys(&self) -> bool {

@@ -89,6 +89,10 @@ pub struct Config {
     /// Default: the version of this build. During an upgrade, set it to the previous version to keep a
     /// rollback possible: the previous build can then read all data.
     pub format_version: u16,
+    /// Whether to keep the directory's format, in place of `format_version`, until a command needs a newer one. A new
+    /// directory gets the oldest format that members speak. So processes of several releases can take turns to run a
+    /// single member. Default false.
+    pub upgrades_on_demand: bool,
 }
 
 /// The source of the secret that the members and clients of a cluster share.
@@ -189,6 +193,7 @@ impl Config {
             watches_max: 1 << 16,
             leases_max: 1 << 16,
             format_version: VERSION,
+            upgrades_on_demand: false,
         }
     }
 

@@ -130,6 +130,11 @@ impl DataDirectory {
         self.read(IDENTITY, decode_identity)
     }
 
+    /// Returns the format of the identity file, or `None` if it was never written.
+    pub(super) fn read_format(&self) -> StorageResult<Option<u16>> {
+        self.read(IDENTITY, |bytes| Ok(decode_identity_file(bytes)?.0))
+    }
+
     /// Returns the initial members of a restored cluster, without their ids.
     pub(super) fn read_restored(&self) -> StorageResult<Vec<KnownMember>> {
         let missing =
@@ -245,8 +250,12 @@ fn encode_identity(identity: &MemberIdentity, version: u16) -> Vec<u8> {
     [MAGIC.as_slice(), &version.to_le_bytes(), &crc32c::crc32c(&body).to_le_bytes(), &body].concat()
 }
 
-/// Decodes the identity file, or returns what is wrong with it.
 fn decode_identity(bytes: &[u8]) -> Result<MemberIdentity, String> {
+    Ok(decode_identity_file(bytes)?.1)
+}
+
+/// Returns the format and the contents of the identity file, or what is wrong with it.
+fn decode_identity_file(bytes: &[u8]) -> Result<(u16, MemberIdentity), String> {
     let parts = || {
         let (version, rest) = bytes.strip_prefix(MAGIC)?.split_first_chunk()?;
         let (checksum, body) = rest.split_first_chunk()?;
@@ -259,7 +268,8 @@ fn decode_identity(bytes: &[u8]) -> Result<MemberIdentity, String> {
             "is of version {version}, and this build reads {VERSION_MIN} to {VERSION}: start the build that wrote it"
         ));
     }
-    MemberIdentity::from_bytes(Bytes::copy_from_slice(body), version).map_err(|_| DAMAGED.to_owned())
+    let identity = MemberIdentity::from_bytes(Bytes::copy_from_slice(body), version);
+    Ok((version, identity.map_err(|_| DAMAGED)?))
 }
 
 impl MemberIdentity {

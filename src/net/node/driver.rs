@@ -4,6 +4,7 @@ mod asks;
 mod background;
 mod callers;
 mod closing;
+mod formats;
 mod forming;
 mod named_secrets;
 mod outages;

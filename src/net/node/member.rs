@@ -11,10 +11,11 @@ use coterie_core::base::executor::Executor;
 use coterie_core::base::id::NodeId;
 use coterie_core::base::random::Random;
 use coterie_core::base::wal::{TornEnd, Wal, WalSettings};
+use coterie_core::base::wire::PROTOCOL_MIN;
 use coterie_core::raft::RaftRecord;
 use coterie_core::replica::asks::{MemberRequest, MemberResult, MemberStatus, ReplicaError};
 use coterie_core::replica::{Machine, Replica, SessionLimits, SnapshotStore};
-use coterie_core::store::{Store, StoreLimits};
+use coterie_core::store::{SEMANTICS, Store, StoreLimits};
 
 use super::audit_file::AuditFile;
 use super::config::{cluster_id, ensure};
@@ -68,24 +69,28 @@ impl Member {
     /// Checks the settings, opens the directory, reads the write-ahead log, listens, and starts the member's
     /// threads. If the cluster has not been formed yet, the member waits for the other members.
     pub fn start(config: &Config) -> Result<Self, StartError> {
-        let (replica, credentials) = config.check()?;
+        let (mut replica, credentials) = config.check()?;
         // Each client may have a lifeline besides its connection.
         open_files::raise_limit(config.clients_max.saturating_mul(2));
         // Lock the directory before reading anything in it, and before binding the port.
         let directory = DataDirectory::open(&config.data_dir, config.segment_bytes)?;
         directory.check_superseded()?;
+        let mut config = config.clone();
+        if config.upgrades_on_demand {
+            config.format_version = directory.read_format()?.unwrap_or(0).max(PROTOCOL_MIN);
+            replica.semantics = config.format_version.min(SEMANTICS);
+        }
         let OpenedDirectory { mut files, wal, records, mut identity, mut random, audit } =
-            OpenedDirectory::open(&directory, config)?;
-        let (listener, address) = listen(config, &identity.listen)?;
+            OpenedDirectory::open(&directory, &config)?;
+        let (listener, address) = listen(&config, &identity.listen)?;
         identity.listen = address.to_string();
         // Make the start count (`identity.life`) durable before any peer sees it. Peers use the count to tell which
         // of a member's addresses is newer, so no two starts may have the same count.
         directory.write_identity(&identity, config.format_version)?;
-        let quota = directory.settle_initial_quota(&records, config)?;
+        let quota = directory.settle_initial_quota(&records, &config)?;
 
         let id = identity.id;
         let name = config.name.clone();
-        let config = config.clone();
         let executor = Executor::new(id, Replica::new(id, replica).map_err(ConfigError::from)?, wal);
         let history_bytes = config.history_bytes.unwrap_or(u64::MAX);
         let mut store = Store::new(StoreLimits { quota, history_bytes, ..StoreLimits::default() });

@@ -301,7 +301,12 @@ impl Judge {
             }
             Some(Entry::Quota(_)) => unreachable!("no simulated member reports a quota"),
             Some(
-                Entry::Clock(_) | Entry::Elapsed { .. } | Entry::Sweep | Entry::Identify(_) | Entry::Query(_),
+                Entry::Clock(_)
+                | Entry::Elapsed { .. }
+                | Entry::Leap(_)
+                | Entry::Sweep
+                | Entry::Identify(_)
+                | Entry::Query(_),
             ) => {
                 unreachable!("these members have no wall clock, unlike those in rust/time.rs")
             }

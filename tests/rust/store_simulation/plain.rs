@@ -319,6 +319,7 @@ impl Plain {
             | StoreCommand::TakeItem { .. }
             | StoreCommand::ReturnItem { .. }
             | StoreCommand::HeldItems { .. } => unreachable!("the model of claims is in test_claims.py"),
+            StoreCommand::RateLimit { .. } => unreachable!("rate limits are checked in time/rate_limits.rs"),
             StoreCommand::PutMany(_) => unreachable!("a batch is compared with single puts in callers.rs"),
         }))
     }

@@ -206,6 +206,8 @@ class LocalHost(Host[_coterie.MemberCore]):
             "data_dir": self._directory,
             "listen": loopback(_choose_port(self._local, ports)),
             "secret": self._local.secret_file,
+            # Processes of the previous release can serve the directory until it has its first rate limit.
+            "upgrades_on_demand": True,
             "segment_bytes": _SEGMENT_BYTES,
             "history_bytes": history_bounds.settle(self._directory),
         }

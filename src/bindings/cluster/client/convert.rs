@@ -176,6 +176,11 @@ pub(super) fn time_to_live(py: Python<'_>, answer: StoreAnswer) -> PyReply {
     exists.then(|| left.map_or(f64::INFINITY, |left| left.as_secs_f64())).into_py_any(py)
 }
 
+pub(super) fn rate_decision(py: Python<'_>, answer: StoreAnswer) -> PyReply {
+    let CommandOutcome::RateLimit(decision) = answer.reply else { return Err(unexpected()) };
+    (decision.allowed, decision.remaining, decision.retry_after, decision.reset_after).into_py_any(py)
+}
+
 pub(super) fn transaction(py: Python<'_>, answer: StoreAnswer) -> PyReply {
     let CommandOutcome::Transaction { succeeded, results } = answer.reply else { return Err(unexpected()) };
     let shown = PyList::empty(py);

@@ -12,7 +12,7 @@ use crate::base::id::NodeId;
 use crate::base::protocol::Outbox;
 use crate::base::random::mix;
 use crate::base::time::Instant;
-use crate::state::{AGREED_TIME_FROM, DEADLINES_FROM, Milliseconds};
+use crate::state::{AGREED_TIME_FROM, DEADLINES_FROM, Milliseconds, RATE_LIMITS_FROM};
 
 /// How often a member asks the voters for their clocks.
 const COMPARE_EVERY: Duration = Duration::from_secs(1);
@@ -165,11 +165,19 @@ impl Replica {
     ) -> impl Iterator<Item = LogCommand<'static>> + use<> {
         let term = self.raft.term();
         let is_first = self.clock.is_unwritten_in(term);
-        let times = self.leader_time(now).map(|time| self.clock.take(now, term, time)).unwrap_or_default();
+        let is_alone = self.is_only_voter();
+        let times =
+            self.leader_time(now).map(|time| self.clock.take(now, term, time, is_alone)).unwrap_or_default();
         let identity = if is_first { self.identity(now) } else { None };
         let has_time = self.settings.semantics >= DEADLINES_FROM;
         let can_elapse = self.releases.present >= AGREED_TIME_FROM || self.is_time_unknown();
-        let times = times.map(|time| time.filter(|it| can_elapse || matches!(it, LogCommand::Clock(_))));
+        let can_leap = self.settings.semantics >= RATE_LIMITS_FROM;
+        let is_supported = |entry: &LogCommand| match entry {
+            LogCommand::Elapsed { .. } => can_elapse,
+            LogCommand::Leap(_) => can_leap,
+            _ => true,
+        };
+        let times = times.map(|time| time.filter(is_supported));
         [identity].into_iter().chain(times).flatten().filter(move |_| has_time)
     }
 
@@ -213,8 +221,11 @@ impl Replica {
     #[inline]
     fn clock_due_at(&self, now: Instant) -> Option<Instant> {
         self.clock.next_deadline?;
-        let is_alone = self.raft.membership().voters().len() == 1;
-        self.clock.next_due(now, self.led_term()?, self.leader_time(now)?, is_alone)
+        self.clock.next_due(now, self.led_term()?, self.leader_time(now)?, self.is_only_voter())
+    }
+
+    fn is_only_voter(&self) -> bool {
+        self.raft.membership().voters().len() == 1
     }
 
     pub(super) fn arm_clock(&mut self, now: Instant, out: &mut Outbox<Self>) {

@@ -100,7 +100,7 @@ impl Store {
     }
 
     #[inline]
-    fn admit_put(&self, put: &Put) -> Refusable<()> {
+    pub(in crate::store) fn admit_put(&self, put: &Put) -> Refusable<()> {
         if put.key.is_empty() {
             return Err(StoreRefusal::EmptyKey);
         }

@@ -59,6 +59,7 @@ impl Driver {
         if self.work.is_disk_full || self.work.closing.as_ref().is_some_and(|closing| !closing.serves()) {
             return self.reply(asker, Err(ReplicaError::Stopped("the member is closing".into())));
         }
+        self.upgrade_if_needed(&ask);
         if self.must_hold(&ask) {
             return self.hold(HoldReason::Semantics, (asker, deadline, ask));
         }

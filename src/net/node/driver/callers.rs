@@ -9,7 +9,7 @@ use coterie_core::base::wire::{Encode, PROTOCOL_MIN};
 use coterie_core::raft::RaftSettings;
 use coterie_core::replica::asks::{MemberAnswer, MemberRequest, MemberResult, ReplicaError};
 use coterie_core::replica::{Consistency, HEADER_BYTES, ReplicaRequest};
-use coterie_core::store::{Caller, CommandOutcome, LeaseId, PutFailure, Right, StoreAnswer};
+use coterie_core::store::{Caller, CommandOutcome, LeaseId, PutFailure, Right, SEMANTICS, StoreAnswer};
 
 use super::Driver;
 use crate::node::clock;
@@ -185,13 +185,15 @@ impl Driver {
         is_ordered && (!held.requests.is_empty() || !self.knows_semantics() || self.awaits_quota())
     }
 
-    const fn knows_semantics(&self) -> bool {
-        self.work.semantics >= PROTOCOL_MIN
+    fn knows_semantics(&self) -> bool {
+        let is_upgrading =
+            self.config.upgrades_on_demand && self.work.semantics < self.config.format_version.min(SEMANTICS);
+        self.work.semantics >= PROTOCOL_MIN && !is_upgrading
     }
 
     /// Explains why commands time out if the leader does not upgrade the log. A leader of 0.9.0 waits for all members.
     fn warn_of_old_log(&self) {
-        if !self.knows_semantics() && self.is_store_current() {
+        if self.work.semantics < PROTOCOL_MIN && self.is_store_current() {
             let text = format!(
                 "takes no commands while the cluster is in format {}: start all members on 0.9.0 or later, without \
                  `format_version`",
