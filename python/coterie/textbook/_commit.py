@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from coterie._base.message_thread import is_late, lateness_lock
@@ -37,8 +37,11 @@ class Coordinator(Playable):
         self._answers: list[Any] = []
 
     @contextlib.contextmanager
-    def _transaction_turn(self) -> Iterator[None]:
+    def _transaction_turn(self, participants: Iterable[object]) -> Iterator[None]:
         """Serve one call of a commit function, so that the answers of two transactions never mix."""
+        if type(self).send is Coordinator.send:
+            for participant in participants:
+                _check_methods(participant)
         with vars(self).setdefault("_own_transaction_lock", threading.RLock()):
             self._word = ""  # the next message begins a new list of answers
             yield
@@ -104,12 +107,7 @@ class Participant:
     """
 
     def __init__(self, *, agrees: bool = True) -> None:
-        for word in ("prepare", "query", "commit", "abort"):
-            if type(self).receive is Participant.receive and callable(getattr(type(self), word, None)):
-                raise ConfigError(
-                    f"{type(self).__name__}.{word} would never be called, because every message goes to `receive`: "
-                    "override receive(self, word), and call it from there"
-                )
+        _check_methods(self)
         self.agrees = agrees
         self.told: list[str] = []
         self.committed: bool | None = None
@@ -126,3 +124,16 @@ class Participant:
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}(agrees={self.agrees!r}, committed={self.committed!r})"
+
+
+def _check_methods(participant: object) -> None:
+    """Refuse a participant with a method such as `commit`, but without a `receive` that could call it."""
+    receive = getattr(participant, "receive", Participant.receive)
+    if getattr(receive, "__func__", receive) is not Participant.receive:
+        return
+    for word in ("prepare", "query", "commit", "abort"):
+        if callable(getattr(type(participant), word, None)):
+            raise ConfigError(
+                f"{type(participant).__name__}.{word} would never be called, because every message goes to `receive`: "
+                "override receive(self, word), and call it from there"
+            )

@@ -110,7 +110,7 @@ class PaxosProposer:
     ----------
     nodes : iterable
         The proposers. A node proposes the result of its method ``request()``. Without that method it proposes its
-        attribute ``data``, and without that attribute it proposes the node object itself.
+        attribute ``data``, and without that attribute it proposes itself, as does an array or a data frame.
 
     Attributes
     ----------
@@ -143,9 +143,7 @@ class PaxosProposer:
     def __init__(self, nodes: Iterable[Any]) -> None:
         self.nodes = listed(nodes, "proposer")
         # Any other proposer is itself the value.
-        keep_identity(
-            node for node in self.nodes if hasattr(node, "request") or hasattr(node, "receive_decision")
-        )
+        keep_identity(node for node in self.nodes if _has_request(node) or hasattr(node, "receive_decision"))
 
     def request(self) -> list[Any]:
         """Return the values that the running nodes propose."""
@@ -424,8 +422,16 @@ class PaxosAcceptor(FixedNodes):
         return f"PaxosAcceptor(nodes={len(self._lineup)}, value={next(iter(self._accepted), None)!r})"
 
 
+def _has_request(node: object) -> bool:
+    return callable(getattr(node, "request", None))
+
+
 def _proposal_of(node: Any) -> Any:
-    return node.request() if hasattr(node, "request") else getattr(node, "data", node)
+    if hasattr(
+        node, "shape"
+    ):  # an array, whose `data` is its buffer, or a data frame, in which it is a column
+        return node
+    return node.request() if _has_request(node) else getattr(node, "data", node)
 
 
 def _tell_proposer(node: object, chosen: object) -> None:

@@ -10,9 +10,16 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 
-from coterie import UnavailableError, UndeliveredDecisionError, three_phase_commit, two_phase_commit
+from coterie import (
+    ConfigError,
+    UnavailableError,
+    UndeliveredDecisionError,
+    three_phase_commit,
+    two_phase_commit,
+)
 from coterie.textbook import Coordinator, Participant
 from support.programs import run_python
 from support.waiting import TIMEOUT
@@ -232,3 +239,32 @@ def test_a_commit_does_not_wait_for_a_late_thread_that_waits_for_it():
     assert two_phase_commit(Coordinator(), [shared, Hooked(prepare=commit_again)], timeout=None)
     shared.threads[1].join(TIMEOUT)
     assert acquired == [True, True]
+
+
+@pytest.mark.parametrize(
+    ("answer", "is_committed"),
+    [(np.True_, True), (np.False_, False), (np.int64(1), False), (np.array([True, False]), False)],
+)
+def test_a_comparison_in_numpy_is_an_answer(answer, is_committed):
+    participant = SimpleNamespace(receive=lambda word: answer)
+    assert two_phase_commit(Coordinator(), [participant]) is is_committed
+
+
+def test_an_object_with_methods_that_its_coordinator_never_calls_is_refused_before_any_message():
+    class Store:
+        def prepare(self):
+            return True
+
+        def commit(self):
+            self.is_stored = True
+
+    class Calling(Coordinator):
+        def send(self, participant, word):
+            super().send(SimpleNamespace(receive=lambda word: getattr(participant, word)()), word)
+
+    first, store = Participant(), Store()
+    with pytest.raises(ConfigError, match=r"Store\.prepare would never be called"):
+        two_phase_commit(Coordinator(), [first, store])
+    assert first.told == []
+    assert two_phase_commit(Calling(), [store])
+    assert store.is_stored

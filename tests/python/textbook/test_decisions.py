@@ -174,3 +174,16 @@ def test_a_proposal_that_may_still_be_chosen_has_an_unknown_outcome():
         group.propose("tea")
     group.restart("b")
     assert group.propose("coffee") == "tea"
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: np.arange(3),
+        lambda: np.ma.array([1, 2], mask=[True, False]),
+        lambda: pd.DataFrame({"data": [1], "size": [2]}),
+        lambda: SimpleNamespace(request="read"),
+    ],
+)
+def test_a_value_in_place_of_a_proposer_is_proposed_whole(make):
+    assert repr(paxos([make()], [Acceptor(), Acceptor(), Acceptor()])) == repr(make())

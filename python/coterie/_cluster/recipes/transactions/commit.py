@@ -52,8 +52,8 @@ def two_phase_commit(
     Raises
     ------
     UndeliveredDecisionError
-        Sending the decision to a participant failed; all others have it. Call the error's ``resend()``. A
-        failed "abort" is only logged if that participant had already refused or failed.
+        Sending the decision to a participant failed; all others have it. Call the error's ``resend()`` before that
+        participant's next transaction. A failed "abort" is only logged if it had already refused or failed.
 
     Notes
     -----
@@ -163,8 +163,8 @@ class _Messenger:
     def turn(self) -> Iterator[None]:
         """Use the coordinator, and then end the threads that are no longer needed."""
         # A `textbook.Coordinator` has one list of answers, so it serves one transaction at a time.
-        take_turn = getattr(type(self._coordinator), "_transaction_turn", contextlib.nullcontext)
-        with take_turn(self._coordinator):
+        take_turn = getattr(type(self._coordinator), "_transaction_turn", None)
+        with take_turn(self._coordinator, self._participants) if take_turn else contextlib.nullcontext():
             try:
                 yield
             finally:
@@ -201,7 +201,7 @@ class _Messenger:
             uninformed = [self._participants[position] for position in self._undelivered]
             raise UndeliveredDecisionError(
                 f"the transaction is {'committed' if committed else 'aborted'}, but sending that decision to "
-                f"{', '.join(map(repr, uninformed))} failed; call resend() on this error to finish it",
+                f"{', '.join(map(repr, uninformed))} failed; call resend() on this error before the next transaction",
                 committed=committed,
                 participants=uninformed,
                 resend=partial(self._resend, committed),
@@ -289,5 +289,7 @@ def _listed(received: Any, participants: Sequence[object]) -> list[object]:
 
 
 def _agrees(answer: object) -> bool:
+    if getattr(answer, "shape", None) == () and hasattr(answer, "item"):
+        answer = answer.item()  # a comparison in NumPy gives no `bool`
     # Any other true value, such as an error message or "no", must not count as agreement.
     return answer is True or (isinstance(answer, str) and answer.strip().casefold() in AGREED)
