@@ -11,11 +11,12 @@ import tempfile
 
 import coterie
 
-# Modules that need pytest, joblib, NumPy, scikit-learn, httpx, requests, Dask, Ray, kazoo or Django.
+# Modules that need pytest, joblib, limits, NumPy, scikit-learn, httpx, requests, Dask, Ray, kazoo or Django.
 OPTIONAL = (
     "coterie.testing._plugin",
     "coterie.django",
     "coterie.joblib",
+    "coterie.limits",
     "coterie.array",
     "coterie.ml",
     "coterie.balance.httpx",

@@ -11,6 +11,7 @@ Coordinate
     - `two_phase_commit`, `three_phase_commit`: atomic commit for your own objects.
     - `coterie.tasks`: background tasks with results, which ``coterie worker`` runs.
     - `coterie.django`: a backend for Django's cache and sessions.
+    - `coterie.limits`: a storage for the rate limits of Flask-Limiter and slowapi.
 
 Compute
     - `Pool`, `AsyncResult`, `Outcome`: a drop-in replacement for `multiprocessing.Pool`.
@@ -54,7 +55,7 @@ For all parts
 #
 #   __main__
 #   _cli  _xarray  ml                                             the commands; entry points; estimators on arrays
-#   aio  array  bag  client  django  joblib  metrics  tasks  testing  textbook
+#   aio  array  bag  client  django  joblib  limits  metrics  tasks  testing  textbook
 #   _distributed                                                  where work runs; graphs on Dask and Ray
 #   _cluster  _pool  check  sim
 #   _serialization                                                what a worker has of the program, and what it is sent
@@ -215,7 +216,7 @@ _LAZY_NAMES = {
     "use_engine": "coterie._distributed.choice",
 }
 # Modules with optional dependencies. `dir()` omits them, because some tools import every name in `dir()`.
-_OPTIONAL_MODULES = ("array", "django", "joblib")
+_OPTIONAL_MODULES = ("array", "django", "joblib", "limits")
 _MODULES = (
     "aio",
     "bag",
