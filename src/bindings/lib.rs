@@ -66,6 +66,8 @@ mod _coterie {
         named_secret, read_certificates, restore,
     };
     #[pymodule_export]
+    use super::cluster::rate::rate_decide;
+    #[pymodule_export]
     use super::cluster::simulated::PySimulatedCluster;
     #[pymodule_export]
     use super::forks::{forks_generation, forks_note_hooks, forks_sleep, forks_watch};

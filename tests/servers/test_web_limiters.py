@@ -21,7 +21,12 @@ def test_two_flask_applications_share_a_limit(uri, strategy):
     def application():
         app = flask.Flask(__name__)
         limiter = flask_limiter.Limiter(
-            lambda: "ann", app=app, default_limits=["3/hour"], storage_uri=uri, strategy=strategy, headers_enabled=True
+            lambda: "ann",
+            app=app,
+            default_limits=["3/hour"],
+            storage_uri=uri,
+            strategy=strategy,
+            headers_enabled=True,
         )
         app.add_url_rule("/", "home", lambda: "hello")
         limiter.reset()

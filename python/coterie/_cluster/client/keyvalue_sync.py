@@ -84,8 +84,6 @@ class KeyValue(Requester[Core]):
 
         Notes
         -----
-        To count within a window, as a rate limiter does, put the window's number into the key.
-
         To change a value and keep its remaining time, like Redis's ``KEEPTTL``, read the key's `entry` and its `ttl`,
         and pass both to `compare_and_swap`. That delays the deadline by about one round trip. With `put`, a key that
         has just expired would return without a limit, because its `ttl` is None.

@@ -80,7 +80,7 @@ def test_a_window_ends_on_asyncio(strategy):
             limiter, item = limits.aio.strategies.STRATEGIES[strategy](storage), limits.parse("2/second")
             began = time.monotonic()
             assert await limiter.hit(item, cost=2)
-            while not await limiter.hit(item):  # noqa: ASYNC110 - no event tells it
+            while not await limiter.hit(item):
                 await asyncio.sleep(0.05)
             assert time.monotonic() - began >= 0.99
             assert await storage.check()
