@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
 import threading
 from collections.abc import Iterable, Iterator
 from typing import Any
@@ -42,6 +43,11 @@ class Coordinator(Playable):
         if type(self).send is Coordinator.send:
             for participant in participants:
                 _check_methods(participant)
+                if inspect.iscoroutinefunction(getattr(participant, "receive", None)):
+                    raise ConfigError(
+                        f"{type(participant).__name__}.receive would never be awaited: "
+                        "define it without `async`, and run its coroutines with asyncio.run"
+                    )
         with vars(self).setdefault("_own_transaction_lock", threading.RLock()):
             self._word = ""  # the next message begins a new list of answers
             yield

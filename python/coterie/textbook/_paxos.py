@@ -189,9 +189,7 @@ class Paxos(Group, Playable):
             )
         self._chosen = chosen
         self._assigned = ()
-        list.__setitem__(
-            self._decided, slice(None), [self._chosen_value()]
-        )  # the list is read-only for others
+        list.__setitem__(self._decided, slice(None), [self._chosen_value()])  # it is read-only for others
         self._inform(running)
         return self._chosen_value()
 

@@ -427,11 +427,10 @@ def _has_request(node: object) -> bool:
 
 
 def _proposal_of(node: Any) -> Any:
-    if hasattr(
-        node, "shape"
-    ):  # an array, whose `data` is its buffer, or a data frame, in which it is a column
-        return node
-    return node.request() if _has_request(node) else getattr(node, "data", node)
+    if _has_request(node):
+        return node.request()
+    # The `data` of an array is its buffer, and that of a data frame is a column.
+    return node if hasattr(type(node), "__array__") else getattr(node, "data", node)
 
 
 def _tell_proposer(node: object, chosen: object) -> None:

@@ -161,13 +161,14 @@ class Raft(Group, Uncopyable, Playable):
 
         The list is a read-only snapshot. Use :meth:`append`.
         """
+        return ReadOnlyList(snapshot(self._committed_values()), _SNAPSHOT)
+
+    def _committed_values(self) -> list[object]:
         # Look at all running members, because a new leader may not know the latest commit index yet.
         newest = max(self._statuses(), key=lambda status: status.commit, default=None)
         if newest is not None:
             self._committed |= self._committed_at(newest)
-        return ReadOnlyList(
-            snapshot([self._committed[index] for index in sorted(self._committed)]), _SNAPSHOT
-        )
+        return [self._committed[index] for index in sorted(self._committed)]
 
     @_in_turn
     def log_of(self, node: object) -> list[Any]:
@@ -310,7 +311,7 @@ class Raft(Group, Uncopyable, Playable):
             The value is committed, but a method of a node has raised.
         """
         if any(isinstance(self._lineup[index], Follower) for index in self._running()):
-            check_logs(self._lineup, self.log)
+            check_logs(self._lineup, self._committed_values())
         # The value stays in this object, and the members replicate only a number that identifies it.
         command = str(len(self._commands)).encode()
         self._commands[command] = snapshot(value)

@@ -17,6 +17,7 @@ from coterie.textbook._memory import Remembering, recall, remember
 _T = TypeVar("_T")
 # A lookup in this set is several times faster than an `isinstance` that fails.
 _SCALARS = frozenset({int, float, str, bytes, bool, type(None)})
+_CONTAINERS = frozenset({list, tuple, dict})
 
 
 def same(one: Any, other: Any) -> bool:
@@ -27,18 +28,14 @@ def same(one: Any, other: Any) -> bool:
         if hasattr(one, "shape") and hasattr(one, "equals"):  # a data frame
             return bool(one.equals(other))
         if hasattr(one, "shape") and hasattr(one, "all"):  # an array, whose NaNs count as equal
-            return one.shape == other.shape and bool(_equal_items(one, other).all())
-        is_plain = type(one) in (list, tuple, dict) or dataclasses.is_dataclass(one)
+            return one.shape == other.shape and bool(((one == other) | (one != one) & (other != other)).all())  # noqa: PLR0124
+        is_plain = type(one) in _CONTAINERS or dataclasses.is_dataclass(one)
         with contextlib.suppress(ValueError):  # it contains an array, whose comparison has no truth value
             if (is_equal := bool(one == other)) or not is_plain:
                 return is_equal
         return _have_same_parts(one, other)  # a NaN among them equals itself
     except RecursionError:  # a value contains itself
         return False
-
-
-def _equal_items(one: Any, other: Any) -> Any:
-    return (one == other) | ((one != one) & (other != other))  # noqa: PLR0124 - finds the NaNs
 
 
 def _have_same_parts(one: Any, other: Any) -> bool:
@@ -50,10 +47,12 @@ def _have_same_parts(one: Any, other: Any) -> bool:
 
 def is_alike(one: object, other: object) -> bool:
     """Return whether two values may be copies of one, which need not be equal to each other."""
-    if isinstance(one, list | tuple) and isinstance(other, list | tuple) and not same(one, other):
+    if same(one, other):
+        return True
+    if isinstance(one, list | tuple) and isinstance(other, list | tuple):
         return len(one) == len(other) and all(map(is_alike, one, other))
     has_no_equality = type(one) is type(other) and type(one).__eq__ is object.__eq__
-    return same(one, other) or has_no_equality or repr(one) == repr(other)
+    return has_no_equality or repr(one) == repr(other)
 
 
 def attributes_of(item: object) -> dict[str, Any]:
@@ -87,12 +86,14 @@ def snapshot(value: _T) -> _T:
         if not _is_copied(item):
             return item
         if isinstance(item, tuple):
+            if _are_scalars(item):
+                return item
             parts = [copy_of(part) for part in item]
             is_unchanged = all(map(operator.is_, parts, item))
             return item if is_unchanged else tuple.__new__(type(item), parts)
         if id(item) not in copies:
             # Arrays and data frames know best how to copy their buffers.
-            is_deep = hasattr(type(item), "__deepcopy__") and not isinstance(item, list | dict)
+            is_deep = not isinstance(item, (list, dict)) and hasattr(type(item), "__deepcopy__")
             duplicate = _copy(item, is_deep=is_deep)
             copies[id(item)] = item, duplicate  # the original is held, so that no other object gets its id
             if not is_deep and duplicate is not item:
@@ -106,7 +107,9 @@ def snapshot(value: _T) -> _T:
 
 
 def _replace_parts(whole: object, copy_of: Callable[[Any], Any]) -> None:
-    if isinstance(whole, dict | list | deque):
+    if isinstance(whole, (dict, list, deque)):
+        if _are_scalars(whole.values() if isinstance(whole, dict) else whole):
+            return
         for key, item in list(whole.items() if isinstance(whole, dict) else enumerate(whole)):
             if (item_copy := copy_of(item)) is not item:
                 whole[key] = item_copy
@@ -116,10 +119,17 @@ def _replace_parts(whole: object, copy_of: Callable[[Any], Any]) -> None:
                 object.__setattr__(whole, name, item_copy)  # also if the object is frozen
 
 
+def _are_scalars(items: Iterable[object]) -> bool:
+    return _SCALARS.issuperset(map(type, items))
+
+
 def _is_copied(item: object) -> bool:
-    if type(item) in _SCALARS or type(item).__eq__ is object.__eq__:
+    kind = type(item)
+    if kind in _CONTAINERS:
+        return True
+    if kind in _SCALARS or kind.__eq__ is object.__eq__:
         return False
-    return not isinstance(item, Remembering | MethodType) and recall(item, "node") is None
+    return not isinstance(item, (Remembering, MethodType)) and recall(item, "node") is None
 
 
 def _copy(item: _T, *, is_deep: bool) -> _T:

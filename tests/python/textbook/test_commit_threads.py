@@ -268,3 +268,14 @@ def test_an_object_with_methods_that_its_coordinator_never_calls_is_refused_befo
     assert first.told == []
     assert two_phase_commit(Calling(), [store])
     assert store.is_stored
+
+
+def test_an_async_receive_is_refused_before_any_message():
+    class Waiting(Participant):
+        async def receive(self, word):
+            return super().receive(word)
+
+    first = Participant()
+    with pytest.raises(ConfigError, match="without `async`"):
+        two_phase_commit(Coordinator(), [first, Waiting()])
+    assert first.told == []

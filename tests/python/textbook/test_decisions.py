@@ -187,3 +187,9 @@ def test_a_proposal_that_may_still_be_chosen_has_an_unknown_outcome():
 )
 def test_a_value_in_place_of_a_proposer_is_proposed_whole(make):
     assert repr(paxos([make()], [Acceptor(), Acceptor(), Acceptor()])) == repr(make())
+
+
+@pytest.mark.parametrize("proposal", [{"data": "red"}, {"request": lambda: "red"}])
+def test_a_proposer_with_a_shape_is_no_array(proposal):
+    proposer = SimpleNamespace(shape="circle", **proposal)
+    assert paxos([proposer], ["a", "b", "c"]) == "red"
