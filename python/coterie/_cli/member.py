@@ -275,7 +275,7 @@ def _serve_parent(name: str) -> int:
     """Run the member of a `Cluster` in this child process.
 
     The first line of the standard input has the settings as JSON, each further line a command. The member is
-    closed when the input ends.
+    closed at the line "stop", or when the input ends.
     """
     # Only the parent process reacts to Ctrl-C.
     signals.handle(signals.KEYBOARD, signal.SIG_IGN)
@@ -294,6 +294,8 @@ def _serve_parent(name: str) -> int:
         return 1
     with member:
         for line in lines:
+            if line.strip() == "stop":
+                break
             try:
                 status = runtime_of(member).execute(line.strip())
                 runtime_of(member).raise_if_failed()

@@ -44,12 +44,6 @@ if sys.platform == "win32":
     def resume(child: subprocess.Popen[bytes]) -> None:
         """Do nothing, because no child is suspended."""
 
-    def ask_to_stop(child: subprocess.Popen[bytes]) -> None:
-        """Ask a child to stop, which it must do on SIGTERM and at the end of its input. `terminate` would kill it."""
-        if child.stdin is not None:
-            with contextlib.suppress(OSError):  # it has ended
-                child.stdin.close()
-
     def wait_for_pipe(descriptor: int, timeout: float) -> bool:
         """Wait until a pipe has data or is closed. Return False after `timeout` seconds."""
         deadline = time.monotonic() + timeout
@@ -91,12 +85,6 @@ else:
     def resume(child: subprocess.Popen[bytes]) -> None:
         """Let a child continue, if it is suspended."""
         child.send_signal(signal.SIGCONT)
-
-    def ask_to_stop(child: subprocess.Popen[bytes]) -> None:
-        """Ask a child to stop, which it must do on SIGTERM and at the end of its input."""
-        # Closing the input is not enough, because a forked child of this process may keep it open.
-        child.terminate()
-        resume(child)  # a suspended process handles no signal
 
     def wait_for_pipe(descriptor: int, timeout: float) -> bool:
         """Wait until a pipe has data or is closed. Return False after `timeout` seconds."""

@@ -32,7 +32,7 @@ from coterie._cluster.member.member import Member, runtime_of
 from coterie._cluster.member.runtime import MemberStatus
 from coterie.exceptions import ConfigError, CoterieError, StoppedError, UnavailableError
 
-# Seconds to wait for a child process after SIGTERM. Before a member stops, it waits for its clients to switch
+# Seconds to wait for a child process to stop. Before a member stops, it waits for its clients to switch
 # to other members. With a thousand clients, that takes several seconds.
 _STOP_TIMEOUT = 30.0
 # Seconds to wait for a reply from a child process. The first reply is delayed by the interpreter's startup.
@@ -328,7 +328,7 @@ class Cluster:
 
     def close(self) -> None:
         """Shut all members down cleanly, and delete the directory if it is temporary."""
-        # Resume paused members first. They cannot handle SIGTERM, and would otherwise have to be killed.
+        # Resume paused members first. The others would wait for them while they hand over their leadership.
         for member in self._members:
             if member is not None and member.is_paused:
                 member.wake()
@@ -436,7 +436,7 @@ class _Thread:
 
 
 class _Child:
-    """A member in a child process, which reads one command per line until its standard input is closed."""
+    """A member in a child process, which reads one command per line until "stop" or the end of its input."""
 
     is_paused = False
 
@@ -466,7 +466,11 @@ class _Child:
         self._output.close()
 
     def close(self) -> None:
-        system.ask_to_stop(self._process)
+        # A signal may reach a thread other than the one that waits for input, as it does right after a pause. Closing
+        # the input is not enough either, because a forked child of this process may keep it open.
+        with contextlib.suppress(StoppedError):  # its process has ended
+            self._send("stop")
+        self.wake()
         with contextlib.suppress(subprocess.TimeoutExpired):
             self._process.wait(_STOP_TIMEOUT)
         self.kill()  # sends no signal if the process has exited
