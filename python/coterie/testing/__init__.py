@@ -12,6 +12,7 @@ test needs it.
   failures are saved.
 - The fixture ``coterie_world`` creates simulations in a test without :func:`worlds`, and ``coterie_seed`` is the
   value of ``--coterie-seed``.
+- The fixture ``coterie_cluster`` is a real :class:`coterie.Cluster` of three processes, new for each test.
 
 Examples
 --------

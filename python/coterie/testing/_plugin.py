@@ -20,6 +20,7 @@ from coterie.testing._options import Options
 
 if TYPE_CHECKING:
     from coterie._cluster.connect.interface_sync import Client
+    from coterie._cluster.local.cluster import Cluster
     from coterie.raft import Node
     from coterie.sim import Process, World
 
@@ -182,6 +183,15 @@ def coterie_tasks() -> Iterator[Client]:
         test_client.append(client)
         yield client
         test_client.remove(client)
+
+
+@pytest.fixture
+def coterie_cluster() -> Iterator[Cluster]:
+    """Start a new `coterie.Cluster` of three members for this test. They are processes, so that `pause` works."""
+    from coterie._cluster.local.cluster import Cluster  # the extension is loaded only when a test wants it
+
+    with Cluster(3, processes=True) as cluster:
+        yield cluster
 
 
 @pytest.hookimpl(specname="pytest_runtest_call", trylast=True)
