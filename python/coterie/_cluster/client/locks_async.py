@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
+import functools
+import inspect
+from collections.abc import Awaitable, Callable
 from datetime import timedelta
 from types import TracebackType
-from typing import TYPE_CHECKING, NoReturn, Self
+from typing import TYPE_CHECKING, NoReturn, Self, TypeVar, cast
 
 from coterie._base.exports import public
-from coterie._cluster.client.arguments import checked_name, wait_timeout, whole_number
+from coterie._cluster.client.arguments import checked_name, refused, wait_timeout, whole_number
 from coterie._cluster.client.bases import BaseLock, BaseLost, Reentrance
 from coterie._cluster.client.deadlocks import HeldLocks
 from coterie._cluster.client.holders import Labels
 from coterie._cluster.client.holds import checked_ttl, lock_timeout, lost_error, shown, timeout_error
 from coterie._cluster.client.kept import keep_alive, let_go
 from coterie._cluster.client.loops import Core, Hold
-from coterie._cluster.client.tasks import Scopes, owner
+from coterie._cluster.client.tasks import OPERATORS_WAIT, Scopes, owner
 from coterie._cluster.client.values import Key
 from coterie.exceptions import CoterieError, RequestError, _LockUnansweredError
+
+_Function = TypeVar("_Function", bound=Callable[..., Awaitable[object]])
 
 
 @public("coterie.aio")
@@ -169,6 +174,54 @@ class _Lock(BaseLock[Core, Hold]):
         if was_cancelled:
             raise lost_error(self._name, token)
 
+    def __call__(self, function: _Function) -> _Function:
+        """Decorate a function, so that each call holds this lock, as `async with` does.
+
+        Raises
+        ------
+        ConfigError
+            If the function is a generator. Also if it is a coroutine function and the client is synchronous, or the
+            reverse.
+
+        Examples
+        --------
+        >>> import asyncio
+        >>> import coterie.aio
+        >>> async def main():
+        ...     async with coterie.aio.connect("memory:") as client:
+        ...
+        ...         @client.lock("printer", timeout=5)
+        ...         async def report():
+        ...             return await client.lock("printer").acquire(blocking=False)
+        ...
+        ...         print(await report())
+        >>> asyncio.run(main())
+        False
+        """
+        _check_decorated(function)
+
+        @functools.wraps(function)
+        async def call(*args: object, **named: object) -> object:
+            async with self:
+                return await function(*args, **named)
+
+        return cast("_Function", call)
+
+
+def _check_decorated(function: object) -> None:
+    """Refuse a function whose body would run after the lock is released, or that does not match the client."""
+    if not callable(function):
+        raise refused("function", function, "a function")
+    # `inspect` does not look into a static method, or into the `__call__` of an object.
+    bodies = getattr(function, "__func__", function), type(function).__call__
+    if any(inspect.isgeneratorfunction(body) or inspect.isasyncgenfunction(body) for body in bodies):
+        raise refused("function", function, "a function without `yield`; acquire the lock inside a generator")
+    # `OPERATORS_WAIT` is true only for the blocking client.
+    if any(map(inspect.iscoroutinefunction, bodies)) is OPERATORS_WAIT:
+        plain = "a plain function; for a coroutine function, use an asyncio client"
+        coroutine = "a coroutine function; for a plain function, use a synchronous client"
+        raise refused("function", function, plain if OPERATORS_WAIT else coroutine)
+
 
 def hold_of(lock: _Lock) -> Hold:
     """Return a lock's latest acquisition."""
@@ -194,7 +247,8 @@ class Lock(_Lock):
     The lock belongs to the task that acquired it, but another task may release it through the same
     object. A Rust thread renews the lease, even while Python code holds the GIL for long. When the process
     dies, the lock is free within milliseconds if the cluster sees the connection close, and otherwise after
-    `ttl`. Tasks may share the object; each sees the `token` and `lost` of its own acquisition.
+    `ttl`. Tasks may share the object; each sees the `token` and `lost` of its own acquisition. As a decorator, a lock
+    is held during each call of the function.
 
     If the lock is lost, the body of its ``async with`` is canceled, and `LockLostError` is raised.
 

@@ -3,21 +3,26 @@
 
 from __future__ import annotations
 
+import functools
+import inspect
+from collections.abc import Callable
 from datetime import timedelta
 from types import TracebackType
-from typing import TYPE_CHECKING, NoReturn, Self
+from typing import TYPE_CHECKING, NoReturn, Self, TypeVar, cast
 
 from coterie._base.exports import public
-from coterie._cluster.client.arguments import checked_name, wait_timeout, whole_number
+from coterie._cluster.client.arguments import checked_name, refused, wait_timeout, whole_number
 from coterie._cluster.client.bases import BaseLock, BaseLost, Reentrance
 from coterie._cluster.client.cores import Core, Hold
 from coterie._cluster.client.deadlocks import HeldLocks
 from coterie._cluster.client.holders import Labels
 from coterie._cluster.client.holds import checked_ttl, lock_timeout, lost_error, shown, timeout_error
 from coterie._cluster.client.kept import keep_alive, let_go
-from coterie._cluster.client.threads import Scopes, owner
+from coterie._cluster.client.threads import OPERATORS_WAIT, Scopes, owner
 from coterie._cluster.client.values import Key
 from coterie.exceptions import CoterieError, RequestError, _LockUnansweredError
+
+_Function = TypeVar("_Function", bound=Callable[..., object])
 
 
 @public("coterie.client")
@@ -167,6 +172,51 @@ class _Lock(BaseLock[Core, Hold]):
         if was_cancelled:
             raise lost_error(self._name, token)
 
+    def __call__(self, function: _Function) -> _Function:
+        """Decorate a function, so that each call holds this lock, as `with` does.
+
+        Raises
+        ------
+        ConfigError
+            If the function is a generator. Also if it is a coroutine function and the client is synchronous, or the
+            reverse.
+
+        Examples
+        --------
+        >>> import coterie
+        >>> with coterie.connect("memory:") as client:
+        ...
+        ...     @client.lock("printer", timeout=5)
+        ...     def report():
+        ...         return client.lock("printer").acquire(blocking=False)
+        ...
+        ...     print(report())
+        False
+        """
+        _check_decorated(function)
+
+        @functools.wraps(function)
+        def call(*args: object, **named: object) -> object:
+            with self:
+                return function(*args, **named)
+
+        return cast("_Function", call)
+
+
+def _check_decorated(function: object) -> None:
+    """Refuse a function whose body would run after the lock is released, or that does not match the client."""
+    if not callable(function):
+        raise refused("function", function, "a function")
+    # `inspect` does not look into a static method, or into the `__call__` of an object.
+    bodies = getattr(function, "__func__", function), type(function).__call__
+    if any(inspect.isgeneratorfunction(body) or inspect.isasyncgenfunction(body) for body in bodies):
+        raise refused("function", function, "a function without `yield`; acquire the lock inside a generator")
+    # `OPERATORS_WAIT` is true only for the blocking client.
+    if any(map(inspect.iscoroutinefunction, bodies)) is OPERATORS_WAIT:
+        plain = "a plain function; for a coroutine function, use an asyncio client"
+        coroutine = "a coroutine function; for a plain function, use a synchronous client"
+        raise refused("function", function, plain if OPERATORS_WAIT else coroutine)
+
 
 def hold_of(lock: _Lock) -> Hold:
     """Return a lock's latest acquisition."""
@@ -192,7 +242,8 @@ class Lock(_Lock):
     The lock belongs to the thread that acquired it, but another thread may release it through the same
     object. A Rust thread renews the lease, even while Python code holds the GIL for long. When the process
     dies, the lock is free within milliseconds if the cluster sees the connection close, and otherwise after
-    `ttl`. Threads may share the object; each sees the `token` and `lost` of its own acquisition.
+    `ttl`. Threads may share the object; each sees the `token` and `lost` of its own acquisition. As a decorator, a lock
+    is held during each call of the function.
 
     A thread cannot be interrupted when its lock is lost, so long work under a lock should check `lost`.
 
