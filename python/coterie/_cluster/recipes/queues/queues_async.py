@@ -8,7 +8,7 @@ from typing import Self
 
 from coterie._base import simulated
 from coterie._base.exports import public
-from coterie._cluster.client.arguments import check_not_applying, text
+from coterie._cluster.client.arguments import check_not_applying, text, wait_timeout
 from coterie._cluster.client.tasks import is_shutdown, owner
 from coterie._cluster.client.values import Value
 from coterie._cluster.recipes.copies import Uncopied
@@ -16,6 +16,7 @@ from coterie._cluster.recipes.followers_async import Closing
 from coterie._cluster.recipes.queues.backlog import Return, StoredItem, due_after, unchanged
 from coterie._cluster.recipes.queues.consumers_async import QueueConsumer
 from coterie._cluster.recipes.queues.items import ItemState, TakenItem
+from coterie._cluster.recipes.queues.joining_async import await_empty
 from coterie._cluster.recipes.queues.producers_async import Producer
 from coterie._cluster.recipes.queues.tested import note_enqueued
 from coterie.exceptions import CoterieError, LockLostError, OverloadedError, RequestError
@@ -252,6 +253,36 @@ class WorkQueue(Uncopied, Closing):
             Possibly, if the call starts during an outage.
         """
         return await self._consumer.get(timeout, WorkItem)
+
+    async def join(self, *, timeout: float | timedelta | None = None) -> None:
+        """Wait until the queue is empty: each item, including delayed ones, is finished or has used up its tries.
+
+        Items that any client adds in the meantime count, too. Like `get`, a waiting call continues through an outage.
+
+        Raises
+        ------
+        TimeoutError
+            If items are left after `timeout` seconds.
+
+        Examples
+        --------
+        >>> import asyncio
+        >>> import coterie.aio
+        >>> async def main():
+        ...     async with coterie.aio.connect("memory:") as client:
+        ...         mails = client.queue("mails")
+        ...         await mails.put("to: ann")
+        ...         async with await mails.get() as mail:
+        ...             print(mail.value)
+        ...         await mails.join(timeout=5)
+        ...         print(await mails.failures())
+        >>> asyncio.run(main())
+        b'to: ann'
+        []
+        """
+        wait = wait_timeout(timeout)
+        if not await await_empty(self._consumer.context, self._keys, wait):
+            raise TimeoutError(f"the queue {self._consumer.name!r} still has items after {wait:g} seconds")
 
     async def failures(self) -> list[bytes]:
         """Return the values of the items that have used up their tries, oldest first."""

@@ -9,7 +9,7 @@ from typing import Self
 
 from coterie._base import simulated
 from coterie._base.exports import public
-from coterie._cluster.client.arguments import check_not_applying, text
+from coterie._cluster.client.arguments import check_not_applying, text, wait_timeout
 from coterie._cluster.client.threads import is_shutdown, owner
 from coterie._cluster.client.values import Value
 from coterie._cluster.recipes.copies import Uncopied
@@ -17,6 +17,7 @@ from coterie._cluster.recipes.followers_sync import Closing
 from coterie._cluster.recipes.queues.backlog import Return, StoredItem, due_after, unchanged
 from coterie._cluster.recipes.queues.consumers_sync import QueueConsumer
 from coterie._cluster.recipes.queues.items import ItemState, TakenItem
+from coterie._cluster.recipes.queues.joining_sync import await_empty
 from coterie._cluster.recipes.queues.producers_sync import Producer
 from coterie._cluster.recipes.queues.tested import note_enqueued
 from coterie.exceptions import CoterieError, LockLostError, OverloadedError, RequestError
@@ -241,6 +242,33 @@ class WorkQueue(Uncopied, Closing):
             Possibly, if the call starts during an outage.
         """
         return self._consumer.get(timeout, WorkItem)
+
+    def join(self, *, timeout: float | timedelta | None = None) -> None:
+        """Wait until the queue is empty: each item, including delayed ones, is finished or has used up its tries.
+
+        Items that any client adds in the meantime count, too. Like `get`, a waiting call continues through an outage.
+
+        Raises
+        ------
+        TimeoutError
+            If items are left after `timeout` seconds.
+
+        Examples
+        --------
+        >>> import coterie
+        >>> with coterie.connect("memory:") as client:
+        ...     mails = client.queue("mails")
+        ...     mails.put("to: ann")
+        ...     with mails.get() as mail:
+        ...         print(mail.value)
+        ...     mails.join(timeout=5)
+        ...     print(mails.failures())
+        b'to: ann'
+        []
+        """
+        wait = wait_timeout(timeout)
+        if not await_empty(self._consumer.context, self._keys, wait):
+            raise TimeoutError(f"the queue {self._consumer.name!r} still has items after {wait:g} seconds")
 
     def failures(self) -> list[bytes]:
         """Return the values of the items that have used up their tries, oldest first."""
