@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import copy
 import functools
 import inspect
@@ -24,7 +23,7 @@ from coterie._cluster.recipes.queues.backlog import StoredItem, checked_delay, u
 from coterie._cluster.recipes.queues.queues_sync import producer_of
 from coterie._cluster.recipes.queues.tested import note_enqueued
 from coterie._serialization.settings.named import parse_selection
-from coterie.exceptions import ConfigError, QuotaError, TaskError
+from coterie.exceptions import ConfigError, TaskError
 from coterie.tasks._cells import may_replace_task, note_task, with_hook
 from coterie.tasks._draining import Drain
 from coterie.tasks._modules import HasStore, running_module
@@ -271,7 +270,7 @@ class Tasks(HasStore):
         `time_limit` applies to tasks that have no time limit of their own. A process is replaced after `max_jobs` jobs.
         With `burst`, the call returns as soon as no job is due. After Ctrl-C, the call takes no more jobs, and returns
         when the running jobs have ended. A second Ctrl-C kills the running jobs, and returns them to the queue without
-        using up a try.
+        using up a try; a job with only one try fails instead.
 
         Each process imports the module that holds this object, or your script if the call is under
         ``if __name__ == "__main__":``. If no module holds it, as in a notebook, the processes are forked. Where that is
@@ -320,7 +319,8 @@ class Tasks(HasStore):
     def drain(self) -> None:
         """Run all jobs in this process, for a test. Retries and delays pass at once, and no periodic job is enqueued.
 
-        Under Django's test runner, with a client of a real cluster, it runs only the jobs that this process has enqueued.
+        Under pytest, unittest or Django's test runner, it takes only the jobs that this process has enqueued, unless the
+        store is in this process.
 
         The time limit of a plain function is enforced only in the main thread. On Windows, it does not interrupt the
         wait for a lock or a socket.
@@ -483,17 +483,7 @@ class Job(Generic[R]):
 
         A running job is not interrupted.
         """
-        store = self._store
-        while True:
-            status, _, item, *_ = store.read(self.id)
-            if item is None or status != "waiting":
-                return status == "canceled"
-            # Write the "canceled" key before removing the job, so that a reader always finds either the job or the key.
-            # Readers ignore the key while the job exists.
-            with contextlib.suppress(QuotaError):
-                store.keep("canceled", self.id, b"")
-            if store.commit([unchanged(item)], store.keys.removal(item))[0]:
-                return True
+        return self._store.cancel(self.id)
 
     def retry(self) -> bool:
         """Enqueue a failed job again, with the same id and all its tries. Return False if the job has not failed."""

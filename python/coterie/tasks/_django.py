@@ -6,6 +6,7 @@ import functools
 import json
 import logging
 import os
+import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -32,9 +33,10 @@ from django.tasks.signals import task_enqueued, task_finished, task_started
 from django.utils import timezone
 from django.utils.json import normalize_json
 
+from coterie._base import simulated
 from coterie._cluster.client.arguments import refused
-from coterie._cluster.connect.following import shared_client
-from coterie._cluster.connect.interface_sync import Client
+from coterie._cluster.connect.following import has_shared_client, shared_client, test_client
+from coterie._cluster.connect.interface_sync import Client, connect
 from coterie._cluster.recipes.queues.backlog import Retries, StoredItem, checked_delay, described
 from coterie.exceptions import ConfigError
 from coterie.tasks import _django_holds as holds, _framework as framework
@@ -49,6 +51,8 @@ from coterie.tasks._store import (
     JobStore,
     TaskSpec,
     UnknownTaskError,
+    check_address,
+    local_address,
     worker_client,
 )
 from coterie.tasks._values import decoded, to_json
@@ -65,6 +69,8 @@ _STATUSES = {
 }
 # Django creates a backend for each thread. They share their stores, by alias, options and queue.
 _stores: dict[tuple[str, str], dict[str, _QueueStore]] = {}
+# What each ``url`` of the options meant when its first backend was created, as the import of a task does.
+_first_addresses: dict[str | None, tuple[str, str] | None] = {}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -93,6 +99,11 @@ class DjangoBackend(BaseTaskBackend):  # type: ignore[misc]
     supports_get_result = True
     supports_priority = True
 
+    def __init__(self, alias: str, params: dict[str, Any]) -> None:
+        super().__init__(alias, params)
+        url = self.options.get("url")
+        _first_addresses.setdefault(url, local_address(url))
+
     def validate_task(self, task: Task) -> None:
         """Raise `InvalidTask` if this backend cannot run a task."""
         super().validate_task(task)
@@ -106,7 +117,7 @@ class DjangoBackend(BaseTaskBackend):  # type: ignore[misc]
             raise InvalidTask(str(error)) from None
 
     def enqueue(self, task: Task, args: Sequence[object], kwargs: dict[str, object]) -> TaskResult:
-        """Add a job. Inside a transaction, it does not start before the commit."""
+        """Add a job. Inside a transaction, it does not start before the commit, and a rollback cancels it."""
         self.validate_task(task)
         job = {
             "task": task.module_path,
@@ -210,8 +221,25 @@ class _QueueStore(JobStore):
     hold_timeout: float
     enqueues_on_commit: bool
 
+    @property
+    def client(self) -> Client:
+        if not test_client and self.forward is None and framework.is_testing() and self._is_real_site():
+            return _memory_client(os.getpid())
+        return super().client
+
+    def _is_real_site(self) -> bool:
+        """Return whether the address is that of the settings module or the environment, and not one that a test gave."""
+        module = sys.modules.get(os.environ.get("DJANGO_SETTINGS_MODULE", ""))
+        urls = [each.get("OPTIONS", {}).get("url") for each in getattr(module, "TASKS", {}).values()]
+        is_in_memory = simulated.current.process is not None or (self.url or "").startswith("memory:")
+        return not is_in_memory and (not self.url or self.url in urls)
+
     def _connect(self) -> Client:
-        return shared_client(self.url) if self.url or not worker_client else worker_client[0]
+        if worker_client and not self.url:
+            return worker_client[0]
+        if not has_shared_client(self.url):
+            check_address(_first_addresses.get(self.url), self.url)
+        return shared_client(self.url)
 
     def _most_tries(self) -> int:
         return 1 << 31  # the worker learns of a task only from its jobs
@@ -221,9 +249,8 @@ class _QueueStore(JobStore):
 
     def add_or_hold(self, item: StoredItem) -> None:
         """Add a job, and hold it if this thread is in a transaction."""
-        until = time.time() + self.hold_timeout
-        if self.hold_timeout and item.due < until and holds.is_in_transaction():
-            holds.hold(self, item, until)
+        if self.hold_timeout:
+            holds.add(self, item, time.time() + self.hold_timeout)
         else:
             self.add(item)
 
@@ -336,6 +363,12 @@ class _QueueStore(JobStore):
             ],
             worker_ids=[each.get("worker", "") for each in tries],
         )
+
+
+@functools.cache
+def _memory_client(_process: int) -> Client:
+    """Return the store of Django's tests. Each process has its own, because a fork cannot use that of its parent."""
+    return connect("memory:", timeout=60)
 
 
 def loaders_for(module: str, alias: str, queues: list[str]) -> dict[JobStore, Callable[[], JobStore]]:

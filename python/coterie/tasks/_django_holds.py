@@ -1,12 +1,14 @@
-"""Keeps a job from starting before the Django transaction that has enqueued it ends.
+"""Ties a job to the Django transactions in which it was enqueued: it waits for their commit, and a rollback cancels it.
 
-A held job is an ordinary delayed job. The enqueuing thread releases it by ending that delay.
+A held job is an ordinary delayed job. The enqueuing thread releases it by ending that delay. Django tells nobody of a
+rollback, but it drops the callbacks of `on_commit`. So each job has such a callback, and a weak reference to it.
 """
 
 from __future__ import annotations
 
 import functools
 import logging
+import os
 import threading
 import weakref
 from collections.abc import Callable
@@ -23,38 +25,100 @@ from coterie.tasks._store import JobStore
 _log = logging.getLogger("coterie.tasks")
 
 
-class _Holds(threading.local):
+class _Holds:
+    """The jobs that one thread has enqueued in its transactions."""
+
     def __init__(self) -> None:
-        #: The jobs that this thread holds, by their public ids. Each item has the time that it would have without a hold.
+        #: The held jobs, by their public ids. Each item has the time that it would have without a hold.
         self.jobs: dict[str, tuple[JobStore, StoredItem]] = {}
+        #: The jobs that were rolled back, and are not yet canceled.
+        self.rolled_back: list[tuple[JobStore, StoredItem]] = []
+
+    def note_dropped(self, commit: _Commit, store: JobStore, item: StoredItem) -> None:
+        """Cancel a job whose callback Django has dropped, unless that has happened after the commit."""
+        # A forked child drops the callbacks of its parent when it closes the inherited connections.
+        if commit.has_happened or commit.process != os.getpid():
+            return
+        self.jobs.pop(store.public_id(item.name.decode()), None)
+        self.rolled_back.append((store, item))
+        # In an outage, only the first job waits for the cluster. A simulated fault must not strike in a finalizer.
+        if len(self.rolled_back) == 1 and not commit.is_simulated:
+            self.cancel_rolled_back()
+
+    def cancel_rolled_back(self) -> None:
+        """Cancel the jobs that were rolled back. After an error, they are left for the next call."""
+        try:
+            while self.rolled_back:
+                store, item = self.rolled_back[-1]
+                store.cancel(item.name.decode())
+                self.rolled_back.pop()
+        except CoterieError as error:
+            _log.warning(
+                "jobs of a rollback cannot be canceled now, and may run after hold_timeout: %s", error
+            )
 
 
-_holds = _Holds()
+class _Thread(threading.local):
+    def __init__(self) -> None:
+        self.holds = _Holds()
 
 
-def is_in_transaction() -> bool:
-    """Return whether this thread is in an ``atomic`` block that will end with a commit or a rollback."""
-    return any(map(_will_commit, _databases_in_blocks()))
+_thread = _Thread()
 
 
-def hold(store: JobStore, item: StoredItem, until: float) -> None:
-    """Store a job that is due when this thread's transactions have ended, and at the latest at a given time."""
-    store.add(item._replace(due=until))
-    _holds.jobs[store.public_id(item.name.decode())] = store, item
-    for database in filter(_will_commit, _databases_in_blocks()):
-        _release_at_end(database)
+class _Commit:
+    """The first callback of a transaction. Django would skip a later one after another callback's error."""
+
+    def __init__(self) -> None:
+        self.has_happened = False
+        self.process = os.getpid()
+        self.is_simulated = simulated.current.process is not None
+
+    def __call__(self) -> None:
+        self.has_happened = True
+        _end_holds()
+
+
+class _EarlierSavepoints:
+    """The ids of the savepoints that a connection has created so far. Django's own set lacks those of `savepoint()`."""
+
+    def __init__(self, database: Any) -> None:
+        self._last: int = database.savepoint_state
+
+    def __contains__(self, savepoint: str) -> bool:
+        number = savepoint.rpartition("_x")[2]
+        return number.isdecimal() and int(number) <= self._last
+
+
+def add(store: JobStore, item: StoredItem, until: float) -> None:
+    """Store a job. Inside transactions, it is due when they are committed, and at the latest at a given time."""
+    databases = [*filter(_will_commit, _databases_in_blocks())]
+    holds = _thread.holds
+    if databases and item.due < until:
+        store.add(item._replace(due=until))
+        holds.jobs[store.public_id(item.name.decode())] = store, item
+    else:
+        store.add(item)
+    for database in databases:
+        callbacks = database.run_on_commit
+        if not (callbacks and isinstance(callbacks[0][1], _Commit)):
+            callbacks.insert(0, (set(), _Commit(), False))
+        callbacks.append((_EarlierSavepoints(database), marker := lambda: None, False))
+        weakref.finalize(marker, holds.note_dropped, callbacks[0][1], store, item).atexit = False
+    holds.cancel_rolled_back()
 
 
 def release(job: str) -> None:
     """Release a job, if this thread holds it."""
-    if job in _holds.jobs:
-        store, item = _holds.jobs.pop(job)
+    if (held := _thread.holds.jobs.pop(job, None)) is not None:
+        store, item = held
         store.rewrite_new(item)
 
 
 def release_all() -> None:
     """Release all jobs that this thread holds."""
-    for job in [*_holds.jobs]:
+    _thread.holds.cancel_rolled_back()
+    for job in [*_thread.holds.jobs]:
         release(job)
 
 
@@ -65,36 +129,17 @@ def after_commit(action: Callable[[], None]) -> None:
     action()
 
 
-def _release_after_transactions(**_: object) -> None:
+def _end_holds(**_: object) -> None:
     """Release all jobs that this thread holds, unless it is still in a transaction."""
-    if not _holds.jobs or is_in_transaction():
+    holds = _thread.holds
+    if not (holds.jobs or holds.rolled_back) or any(map(_will_commit, _databases_in_blocks())):
         return
     try:
         release_all()
-    except (
-        CoterieError
-    ) as error:  # the data is committed and the jobs are stored, so the request must not fail
-        _log.warning("%d jobs wait until their hold_timeout is over: %s", len(_holds.jobs) + 1, error)
-        _holds.jobs.clear()
-
-
-class _Release:
-    """The callback of one transaction."""
-
-    def __call__(self) -> None:
-        _release_after_transactions()
-
-
-def _release_at_end(database: Any) -> None:
-    """Release this thread's jobs when a database's transaction ends."""
-    callbacks = database.run_on_commit
-    if callbacks and isinstance(callbacks[0][1], _Release):
-        return
-    # `on_commit` would drop the callback when a savepoint is rolled back, and skip it after another callback's error.
-    callbacks.insert(0, (set(), release := _Release(), False))
-    # Django tells nobody of a rollback, but it drops the callbacks. A simulated fault must not strike in a finalizer.
-    if simulated.current.process is None:
-        weakref.finalize(release, _release_after_transactions).atexit = False
+    except CoterieError as error:
+        # The data is committed and the jobs are stored, so the request must not fail.
+        _log.warning("%d jobs wait until their hold_timeout is over: %s", len(holds.jobs) + 1, error)
+        holds.jobs.clear()
 
 
 def _databases_in_blocks() -> list[Any]:
@@ -107,5 +152,4 @@ def _will_commit(database: Any) -> bool:
     return bool(database.commit_on_exit) and not is_test
 
 
-# This covers a connection that was closed in the middle of its transaction.
-request_finished.connect(_release_after_transactions)
+request_finished.connect(_end_holds)

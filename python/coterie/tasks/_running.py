@@ -13,13 +13,13 @@ import traceback
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from datetime import timedelta
-from types import CoroutineType
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Literal, NamedTuple
 
 from coterie._cluster.recipes.queues.backlog import REQUEST_MAX, checked_delay, described
 from coterie.exceptions import WorkerDiedError
 from coterie.tasks._exceptions import ExceptionRecord, record_exception
-from coterie.tasks._store import Attempt, Call, Hook, JobStore, UnknownTaskError
+from coterie.tasks._store import Attempt, Call, Hook, JobStore, UnknownTaskError, is_generator
 from coterie.tasks._values import decoded, encode_result, to_json
 
 # The characters of a traceback that are kept. Its end says the most.
@@ -28,6 +28,7 @@ _TRACE_MAX = 16_000
 _MESSAGE_END = 1_500
 # The packages whose frames lie between a worker and a task.
 _CALLERS = "coterie", "asgiref", "concurrent", "contextlib", "importlib"
+_GENERATORS = GeneratorType, AsyncGeneratorType
 _SCALARS = type(None), int, float
 #: The steps in which the time limit of a coroutine is counted down, if other jobs share its event loop.
 SHARED_LIMIT_STEPS = 10
@@ -424,6 +425,10 @@ def _outcome_of_error(stage: Stage, error: BaseException) -> Outcome:
 
 
 def _outcome_of_result(call: Call) -> Outcome:
+    # Only now is it known that a decorator passes the generator on, and does not run it.
+    if isinstance(call.value, _GENERATORS) and is_generator(inspect.unwrap(call.task.function)):
+        problem = f"the task {call.task.name!r} is a generator function: return a list instead of using yield"
+        return outcome_of("given up", TypeError(problem))
     try:
         return Outcome("done", result=encoded_result(call))
     except Exception as error:  # noqa: BLE001 - a value's own methods may raise anything

@@ -22,7 +22,6 @@ from typing import Any, Literal, NamedTuple
 
 from coterie._base import simulated
 from coterie._base.former import keep_pickled_paths
-from coterie._base.warning import warn_caller
 from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.client.cores import Compare, Step, TransactionReply
 from coterie._cluster.client.holds import checked_ttl
@@ -95,6 +94,11 @@ class TaskSpec:
     def __init__(
         self, function: Callable[..., object], name: str, time_limit: float | None, every: float | None
     ) -> None:
+        if is_generator(function):
+            raise ConfigError(
+                f"the task {name!r} is a generator function, so a job would not run its code: "
+                "return a list instead of using yield"
+            )
         self.function = function
         self.name = name
         self.time_limit = time_limit
@@ -175,7 +179,7 @@ class JobStore:
     job_hooks: tuple[Hook, ...] = ()
     #: In a job's process, if the worker's client cannot leave the worker: calls a method of the worker's store by name.
     forward: Callable[..., Any] | None = None
-    # The result of `_local_address` when the store was created.
+    # The result of `local_address` when the store was created.
     _first_address: tuple[str, str] | None = None
     _spaces = simulated.PerProcess(functools.partial(_Space, DEFAULT_BUDGET))
 
@@ -190,7 +194,7 @@ class JobStore:
         self._name = name
         self._client = client
         self._settings = settings
-        self._first_address = _local_address()
+        self._first_address = local_address(None)
         self._spaces = simulated.PerProcess(functools.partial(_Space, budget))
         self.home = prefix_of("queue", name)
         self.keys = Layout(name)
@@ -222,19 +226,8 @@ class JobStore:
     def _connect(self) -> Client:
         if worker_client:
             return worker_client[0]
-        self._warn_of_chdir()
+        check_address(self._first_address, None)
         return connect_following()
-
-    def _warn_of_chdir(self) -> None:
-        if self._first_address is None or (address := _local_address()) is None:
-            return
-        first_url, first_path = self._first_address
-        url, path = address
-        if url == first_url and Path(path).resolve() != Path(first_path).resolve():
-            warn_caller(
-                f"the working directory has changed since the tasks {self._name!r} were defined, so COTERIE_URL={url} "
-                f"now means {path}, and workers of {first_path} do not see these jobs: give an absolute path"
-            )
 
     @property
     def tries(self) -> int:
@@ -321,6 +314,21 @@ class JobStore:
     def make_due(self, item: StoredItem) -> None:
         """End the delay of a waiting job, unless the job has changed."""
         producer_of(self.queue).add([unchanged(item)], [("put", item.key, item._replace(due=0.0).record())])
+
+    def cancel(self, job: str) -> bool:
+        """Remove a job if it is waiting, and return whether it is canceled."""
+        if self.forward is not None:
+            return bool(self.forward("cancel", job))
+        while True:
+            status, _, item, *_ = self.read(job)
+            if item is None or status != "waiting":
+                return status == "canceled"
+            # Write the "canceled" key before removing the job, so that a reader always finds either the job or the key.
+            # Readers ignore the key while the job exists.
+            with contextlib.suppress(QuotaError):
+                self.keep("canceled", job, b"")
+            if self.commit([unchanged(item)], self.keys.removal(item))[0]:
+                return True
 
     def read(self, job: str) -> JobState:
         """Return the state of a job. It sends only reads, which add nothing to the members' log."""
@@ -420,12 +428,29 @@ class JobStore:
         return f"Tasks({self._name!r})"
 
 
-def _local_address() -> tuple[str, str] | None:
-    """Return ``COTERIE_URL`` and the directory that it means now; None unless it is a ``local:`` address."""
+def is_generator(function: Callable[..., object]) -> bool:
+    """Return whether a call of a function only creates a generator, which may be asynchronous."""
+    candidates = function, type(function).__call__
+    return any(inspect.isgeneratorfunction(it) or inspect.isasyncgenfunction(it) for it in candidates)
+
+
+def local_address(url: str | None) -> tuple[str, str] | None:
+    """Return an address, by default ``COTERIE_URL``, and the directory that it means now; None unless it is ``local:``."""
     with contextlib.suppress(ConfigError):  # `connect` reports it
-        if (url := variable("URL")) and (directory := LocalDirectory.of(url)):
+        if (url := url or variable("URL")) and (directory := LocalDirectory.of(url)):
             return url, str(directory.path)
     return None
+
+
+def check_address(first: tuple[str, str] | None, url: str | None) -> None:
+    """Raise `ConfigError` if an address means another directory than when `local_address` returned `first`."""
+    if first is None or (now := local_address(url)) is None:
+        return
+    if now[0] == first[0] and Path(now[1]).resolve() != Path(first[1]).resolve():
+        raise ConfigError(
+            f"the working directory has changed since the tasks were imported, so {now[0]} now means {now[1]}, "
+            f"where the workers of {first[1]} do not look: give an absolute path"
+        )
 
 
 keep_pickled_paths(__name__)

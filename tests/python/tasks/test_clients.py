@@ -30,7 +30,7 @@ def count_down(number):
     with transaction.atomic():
         if number:
             count_down.enqueue(number - 1)
-        transaction.set_rollback(True)
+        transaction.set_rollback(number == 1)
 """
 SITE = """
 from django.core.cache import cache
@@ -90,11 +90,25 @@ def test_a_producer_and_a_worker_go_on_with_a_new_cluster(shop, monkeypatch, opt
 
 @pytest.mark.requires(package="django")
 @pytest.mark.skipif(sys.version_info < (3, 12), reason="Django 6 needs Python 3.12")
-def test_the_jobs_of_a_rollback_run_without_a_request(tmp_path, monkeypatch):
+def test_a_commit_releases_and_a_rollback_cancels_a_job_without_a_request(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "settings")
     (tmp_path / "settings.py").write_text(SETTINGS + DATABASES)
     (tmp_path / "shop.py").write_text(ROLLBACKS)
     output_of("-c", "import shop; shop.count_down.call(2)")
-    assert output_of("-m", "coterie", "worker", "settings", "--burst", "--concurrency=1") == "1\n0\n"
+    assert output_of("-m", "coterie", "worker", "settings", "--burst", "--concurrency=1") == "1\n"
     assert (tmp_path / "jobs/.gitignore").read_text() == "*\n"
+    assert output_of("-m", "coterie", "jobs", "settings", "--status=waiting").count("count_down") == 0
+
+
+@pytest.mark.requires(package="django")
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="Django 6 needs Python 3.12")
+def test_django_refuses_a_relative_address_that_has_changed_its_meaning(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "settings")
+    (tmp_path / "settings.py").write_text(SETTINGS)
+    (tmp_path / "shop.py").write_text(SITE)
+    (tmp_path / "other").mkdir()
+    program = "import os, shop; os.chdir('other'); shop.remember.enqueue()"
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    assert f"{tmp_path / 'other/jobs'}, where the workers of {tmp_path / 'jobs'}" in done.stderr

@@ -1,5 +1,6 @@
 """Without any option, no job is lost, repeated against its setting, or taken by a test."""
 
+import functools
 import logging
 import signal
 from unittest import mock
@@ -97,3 +98,29 @@ def test_the_lateness_of_a_job_is_found_without_a_look_at_other_tasks(tasks):
     with mock.patch.object(Layout, "group", autospec=True, side_effect=Layout.group) as group:
         tasks.work(burst=True)
     assert group.call_count == 2 * 30
+
+
+def export():
+    yield 1
+
+
+async def stream():
+    yield 1
+
+
+class Exporter:
+    def __call__(self):
+        yield 1
+
+
+@pytest.mark.parametrize("function", [export, stream, functools.partial(export), Exporter()])
+def test_a_generator_is_refused_as_a_task(tasks, function):
+    with pytest.raises(coterie.ConfigError, match="'export' is a generator function"):
+        tasks.task(function, name="export")
+
+
+def test_a_decorated_generator_fails_unless_its_decorator_runs_it(tasks):
+    passed_on = tasks.task(functools.wraps(export)(lambda: export()), name="a").enqueue()  # noqa: PLW0108 - a decorator
+    consumed = tasks.task(functools.wraps(export)(lambda: [*export()]), name="b").enqueue()
+    tasks.drain()
+    assert (passed_on.status(), consumed.result(timeout=0)) == ("failed", [1])

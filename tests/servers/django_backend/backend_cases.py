@@ -16,7 +16,7 @@ import pytest
 from asgiref.sync import async_to_sync
 from django.core import checks
 from django.core.signals import request_finished
-from django.db import transaction
+from django.db import connection, transaction
 from django.dispatch import receiver
 from django.tasks import TaskResultStatus as Status, default_task_backend as backend, task, task_backends
 from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist, TaskResultMismatch
@@ -68,6 +68,10 @@ def misbehave(way):
     if way != "hang":
         os.kill(os.getppid() if way == "worker" else os.getpid(), 9)
     time.sleep(600)
+
+
+def export():
+    yield 1
 
 
 @receiver(task_finished)
@@ -253,17 +257,41 @@ def test_a_job_is_stored_at_once_and_held_until_the_last_commit(coterie_tasks):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_job_is_held_beyond_a_savepoint_and_released_by_a_rollback(coterie_tasks, settings):
+def test_a_rollback_cancels_the_jobs_of_its_savepoint_or_transaction(coterie_tasks, settings):
     configure(settings, hold_timeout=timedelta(minutes=1))
     for rolls_back in (True, False):
         with transaction.atomic():
             with transaction.atomic():
-                echo.enqueue()
+                echo.enqueue("kept")
+            with transaction.atomic():
+                echo.enqueue("savepoint")
+                echo.using(run_after=timezone.now() + timedelta(days=1)).enqueue("deferred")
                 transaction.set_rollback(True)
+            savepoint = connection.savepoint()
+            echo.enqueue("manual savepoint")
+            transaction.savepoint_rollback(savepoint)
             request_finished.send(None)
-            assert due_in(coterie_tasks)[-1] == 60
+            assert due_in(coterie_tasks) == [60]
             transaction.set_rollback(rolls_back)
-        assert set(due_in(coterie_tasks)) == {0}
+        assert due_in(coterie_tasks) == ([] if rolls_back else [0])
+    backend.drain()
+    assert calls == [("kept",)]
+
+
+@pytest.mark.django_db(transaction=True, databases="__all__")
+def test_a_rollback_in_any_database_cancels_a_job(coterie_tasks):
+    with transaction.atomic("other"):
+        with transaction.atomic():
+            result = echo.enqueue()
+        transaction.set_rollback(True, "other")
+    assert due_in(coterie_tasks) == []
+    with pytest.raises(TaskResultDoesNotExist):
+        result.refresh()
+
+
+def test_a_generator_is_no_task():
+    with pytest.raises(InvalidTask, match="generator function"):
+        task(export)
 
 
 @pytest.mark.django_db(transaction=True)
@@ -333,7 +361,9 @@ def test_a_worker_serves_all_queues_and_reports_what_ends_a_process(tmp_path, mo
         work = "worker", "backend_settings", "--burst", *slots
         results = [misbehave.enqueue("worker")]
         assert command(*work, "--queue", "default") == -9
-        results += [misbehave.enqueue(way) for way in ("process", "hang")]
+        results.append(misbehave.enqueue("process"))
+        assert command(*work, "--queue", "default") == 0
+        results.append(misbehave.enqueue("hang"))
         bulk = echo_later.using(queue_name="bulk-mail").enqueue(1)
         assert command(*work) == 0
         assert echo_later.get_result(bulk.id).return_value == [[1], {}]

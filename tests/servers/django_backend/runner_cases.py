@@ -41,6 +41,9 @@ class Draining(SimpleTestCase):
         tasks.drain()
         assert calls == ["first", "second", "later", "classic"]
 
+    def test_a_job_that_no_test_drains_stays_in_memory(self):
+        remind.using(backend="patient").enqueue("left behind")
+
     def test_a_drain_runs_the_failures_that_a_test_retries(self):
         results = [0, 1]
         flaky = Tasks("flaky", tries=1)

@@ -42,3 +42,8 @@ def shared_client(url: str | None, *, history_bytes: int | None = None) -> Clien
         if clients.setdefault(url, client) is not client:
             client.close()  # another thread was faster
     return clients[url]
+
+
+def has_shared_client(url: str | None) -> bool:
+    """Return whether `shared_client` has connected to an address."""
+    return url in _shared_clients.get()

@@ -566,14 +566,15 @@ def test_errors_name_the_directory_and_its_host(start, url, directory) -> None:
 
 
 @pytest.mark.slow
-def test_tasks_warn_if_a_chdir_has_changed_their_directory(tmp_path, monkeypatch) -> None:
+def test_tasks_raise_if_a_chdir_has_changed_their_directory(tmp_path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("COTERIE_URL", "local:store")
     early = Tasks("early")
     Path("other").mkdir()
     monkeypatch.chdir("other")
-    with pytest.warns(Warning, match="working directory has changed"):
-        early._store.client.close()
+    with pytest.raises(coterie.ConfigError, match=r"means .*other.store, where the workers of .*store"):
+        early.task(abs).enqueue(1)
+    assert not Path("store").exists()
     Tasks("late")._store.client.close()
 
 
