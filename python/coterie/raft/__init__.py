@@ -36,7 +36,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Self, SupportsFloat
 
 from coterie import _coterie
-from coterie._base.durations import in_seconds, store_in_seconds
+from coterie._base.durations import in_seconds as _in_seconds, store_in_seconds as _store_in_seconds
 from coterie.exceptions import ConfigError as _ConfigError
 from coterie.raft import answers, errors, events, messages, records, requests
 from coterie.raft.log import Position, RoleName, Run, Snapshot, SnapshotId
@@ -95,7 +95,7 @@ class Lease:
     drift: float = 0.003
 
     def __post_init__(self) -> None:
-        store_in_seconds(self, "length", "drift")
+        _store_in_seconds(self, "length", "drift")
 
 
 @dataclass(frozen=True, slots=True)
@@ -237,9 +237,9 @@ class Node(_coterie.RaftNode):
     ) -> Self:
         if isinstance(id, bool) or not isinstance(id, int) or not 0 <= id < 1 << 64:
             raise _ConfigError(f"id is {id!r}; it must be an int from 0 to 2**64 - 1")
-        election_timeout = in_seconds(election_timeout)
-        heartbeat_interval = in_seconds(heartbeat_interval)
-        lease = in_seconds(lease)
+        election_timeout = _in_seconds(election_timeout)
+        heartbeat_interval = _in_seconds(heartbeat_interval)
+        lease = _in_seconds(lease)
         # Take the names of the settings from the signature, so that they are listed only once.
         defaults = Node.__new__.__kwdefaults__ or {}
         settings = {name: value for name, value in locals().items() if name in defaults}
