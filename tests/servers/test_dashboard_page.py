@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import coterie
+from coterie.tasks import Tasks
 from support.browser import MARKUP, open_browser
 from support.waiting import TIMEOUT, eventually
 
@@ -46,6 +47,12 @@ def test_the_dashboard_follows_a_cluster_in_a_browser(tmp_path: Path) -> None:
                 "locks", f"token {door.token} {socket.gethostname()}, process {os.getpid()}, since "
             )
         browser.wait_for("queues", f"{MARKUP} 1 none 0")
+        tasks = Tasks("shop", client, ttl=600)
+        job = tasks.task(lambda: None, name=MARKUP).enqueue()
+        with tasks.queue as jobs, jobs.get():
+            browser.wait_for("workers", f"shop {socket.gethostname()}, process {os.getpid()} since ")
+            browser.wait_for("workers", f"{MARKUP} · try 1 · {job.id} 1")
+            assert browser.evaluate("document.querySelectorAll('img, b').length") == 0
         browser.wait_for("services", f"web {MARKUP}")
         browser.evaluate("document.querySelector('#keys td a').click()")
         browser.wait_for("keys", f"All \u203a {MARKUP}/ Prefix or key Keys Revision widewide")
@@ -57,7 +64,7 @@ def test_the_dashboard_follows_a_cluster_in_a_browser(tmp_path: Path) -> None:
         eventually(lambda: browser.evaluate("document.querySelectorAll('polyline').length"))
         browser.evaluate("document.getElementById('search').focus()")
         browser.call("Input.insertText", text="ma")
-        browser.wait_for("queues", "Failures mails 1")
+        browser.wait_for("queues", "Oldest due mails 1")
 
         browser.call(
             "Emulation.setDeviceMetricsOverride", width=360, height=700, deviceScaleFactor=1, mobile=False

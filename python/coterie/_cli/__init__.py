@@ -23,6 +23,7 @@ COMMANDS = {
     "locks": ("locks", "show who holds a lock, and who waits for it"),
     "unlock": ("locks", "take a lock from a holder that hangs"),
     "worker": ("worker", "run the background tasks of a module"),
+    "workers": ("workers", "show the workers of a module, their jobs, and the age of the oldest due job"),
     "jobs": ("jobs", "list the failed, waiting or running jobs of a module; retry or discard some"),
     "secret": ("credentials", "create a secret for authentication and encryption"),
     "certs": ("credentials", "create certificates for tests"),

@@ -14,12 +14,13 @@ _HELP = """
 Prints the URL of a read-only page on 127.0.0.1, and serves the page until Ctrl-C.
 
 With --json, the URL is printed as {"url": …}. While a member is unreachable, each update waits up to
---timeout for it. The charts do not count the dashboard's own reads. The tooltip of a fencing token shows its
+--timeout for it. The charts do not count the dashboard's own requests. The tooltip of a fencing token shows its
 lease.
 
 Limits:
 - A table shows 50 names, and the first 200 bytes of each name.
-- It lists 8 holders of a lock or addresses of a service, and counts the rest.
+- It lists 8 holders of a lock, jobs of a worker or addresses of a service, and counts the rest.
+- The age of a queue's oldest due item is a dash if it is unknown, or takes more than half a second to find.
 - If a lock has more than 1,000 clients, its holder is not shown, and all clients count as waiting.
 - A table is cached for 20 times as long as it took to read, but for at least 1 and at most 30 seconds. The
   members count the keys, so a prefix with many keys causes no extra traffic.
@@ -29,7 +30,8 @@ Security:
 - The page loads nothing from other sites, and its Content-Security-Policy forbids inline scripts. Names are
   shown as escaped text, and nothing is unpickled.
 - With roles, a count that you may not read appears as a dash, and the members log the refused read. Members,
-  findings, charts and the store's totals need no permission.
+  findings, charts and the store's totals need no permission. A worker's jobs need the permission to write its
+  queue, although nothing is changed.
 """
 
 

@@ -6,6 +6,7 @@ import bisect
 import collections
 import contextlib
 import threading
+import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 
@@ -19,6 +20,8 @@ from coterie._base.prometheus import (
     new_gauge,
 )
 from coterie._cluster.client.arguments import address as checked_address, refused
+from coterie._cluster.client.contexts_sync import context_of
+from coterie._cluster.recipes.queues.survey import QueueSurvey
 from coterie.exceptions import CoterieError
 from coterie.tasks._events import TryEnd
 from coterie.tasks._settling import Settler
@@ -26,6 +29,10 @@ from coterie.tasks._store import JobStore
 
 # Seconds to wait for the cluster. Prometheus gives a scrape ten seconds by default.
 _TIMEOUT = 1.0
+# The search for the oldest due job ends after this many seconds. Its result is reused for `_REST` times as long as it
+# took, so that a worker spends little of its time on it, however large the backlog is.
+_SEARCH_MAX = 2.0
+_REST = 50
 _DURATION = "coterie_tasks_try_duration_seconds"
 _BOUNDS = 0.01, 0.05, 0.25, 1, 5, 30, 120, 600, 3600
 
@@ -48,6 +55,8 @@ class QueueMetrics:
         self._durations = collections.defaultdict[str, _Durations](_Durations)
         # Prometheus sees no increase in the first sample of a series, so an alert would miss the first failure.
         self._tries.update({(task, outcome): 0 for task in store.tasks for outcome in ("done", "failed")})
+        # The age of the oldest due job, and the time until which it is reused.
+        self._age: tuple[float | None, float] = None, 0.0
         settler.listeners.append(self._count)
 
     def read(self) -> Iterator[Metric]:
@@ -87,6 +96,8 @@ class QueueMetrics:
             yield new_gauge(
                 "coterie_tasks_failed", text, self._count_keys(self._store.keys.failed), queue=queue
             )
+            text = "How long the oldest due job has waited; 0 if none is due."
+            yield new_gauge("coterie_tasks_oldest_due_seconds", text, self._oldest_due_age(), queue=queue)
 
     def why_unreachable(self) -> str:
         """Return why the queue's cluster does not answer; an empty string if it does."""
@@ -95,6 +106,13 @@ class QueueMetrics:
         except CoterieError as error:
             return str(error)
         return ""
+
+    def _oldest_due_age(self) -> float | None:
+        if (began := time.monotonic()) >= self._age[1]:
+            survey = QueueSurvey(context_of(self._store.client).core, self._store.keys, _TIMEOUT)
+            age = survey.oldest_due_age(_SEARCH_MAX)
+            self._age = age, began + _REST * min(time.monotonic() - began, _SEARCH_MAX)
+        return self._age[0]
 
     def _count_keys(self, prefix: bytes) -> int:
         return self._store.client.kv.count(prefix, timeout=_TIMEOUT)

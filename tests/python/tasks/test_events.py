@@ -172,6 +172,7 @@ def test_a_worker_serves_metrics_and_its_health(shop):
         ("coterie_tasks_failed", "shop"): 1,
     }
     assert {name: values[name] for name in expected} == expected
+    assert 0 < values["coterie_tasks_oldest_due_seconds", "shop"] < TIMEOUT
     assert [fetch(f"{url}/{path}")[0] for path in ("health", "readyz")] == [200, 200]
 
     shop.member.close()

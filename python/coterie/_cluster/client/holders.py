@@ -8,6 +8,7 @@ import socket
 import time
 from collections import Counter
 from collections.abc import Iterable
+from typing import NamedTuple
 
 from coterie._cluster.client.values import Entry, LockInfo, LockKind
 
@@ -40,6 +41,20 @@ class Labels:
         return b"%.3f %d %s" % (time.time(), os.getpid(), self._host)
 
 
+class Label(NamedTuple):
+    """The process that has written a key, and when it did so, in seconds since 1970."""
+
+    host: str
+    pid: int
+    since: float
+
+
+def read_label(value: bytes) -> Label | None:
+    """Return the label that `Labels` has created; None for any other value."""
+    match = _LABEL.fullmatch(value)
+    return None if match is None else Label(os.fsdecode(match[3]), int(match[2]), float(match[1]))
+
+
 def lock_infos(entries: Iterable[Entry], prefix: bytes = b"") -> list[LockInfo]:
     """Return the holders and waiters of the locks whose names begin with `prefix`, by name and then by age."""
     contenders = sorted(
@@ -55,8 +70,8 @@ def lock_infos(entries: Iterable[Entry], prefix: bytes = b"") -> list[LockInfo]:
         holds = sum(older[name, blocker] for blocker in blockers) < permits
         older[name, lock_kind] += 1
         info = LockInfo(name, kind, holds, token, None, None, None, entry.key)
-        if kind != "election" and (label := _LABEL.fullmatch(entry.value)):
-            info = info._replace(host=os.fsdecode(label[3]), pid=int(label[2]), since=float(label[1]))
+        if kind != "election" and (label := read_label(entry.value)):
+            info = info._replace(host=label.host, pid=label.pid, since=label.since)
         if not name.startswith(LEASES):
             infos.append(info)
     return infos

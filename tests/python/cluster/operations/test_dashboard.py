@@ -24,12 +24,14 @@ import pytest
 import coterie
 from coterie import _coterie
 from coterie.__main__ import main
+from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.member.dialer import Dialer
 from coterie._cluster.operations.dashboard import contents, overview
 from coterie._cluster.operations.dashboard.contents import ROWS, Contents
 from coterie._cluster.operations.dashboard.overview import Overview
 from coterie._cluster.operations.dashboard.server import DashboardServer
 from coterie.client import Client
+from coterie.tasks import Tasks
 from support.waiting import TIMEOUT, eventually, refusing_address
 
 
@@ -37,6 +39,10 @@ from support.waiting import TIMEOUT, eventually, refusing_address
 def client() -> Iterator[Client]:
     with coterie.connect("memory:", timeout=TIMEOUT) as client:
         yield client
+
+
+def contents_of(client: Client) -> Contents:
+    return Contents(context_of(client).core, TIMEOUT)
 
 
 @pytest.fixture
@@ -75,7 +81,7 @@ def test_locks_have_the_holders_that_the_store_has_chosen(client: Client) -> Non
         for places, each in enumerate([client.lock("door"), permits, table.writing(), table.reading()], 7):
             threads.submit(each.acquire)
             eventually(lambda places=places: client.kv.count("\0queue/") == places)
-        locks = Contents(client.kv).locks(b"")
+        locks = contents_of(client).locks(b"")
         assert cells(locks, "name", "kind", "holding", "waiting") == [
             ("door", "lock", 1, 1),
             ("door", "election", 1, 0),
@@ -86,7 +92,7 @@ def test_locks_have_the_holders_that_the_store_has_chosen(client: Client) -> Non
         assert first[:2] == [("", lock.token), ("host-1", term)]
         holder, [info] = locks["rows"][0]["holders"][0], [it for it in client.locks() if it.key == lock.key]
         assert (holder["host"], holder["pid"], holder["since"]) == (info.host, os.getpid(), info.since)
-        assert cells(Contents(client.kv).locks(b"se"), "name") == [("seats",)]
+        assert cells(contents_of(client).locks(b"se"), "name") == [("seats",)]
 
 
 def test_leases_neither_count_as_locks_nor_hide_them(client: Client) -> None:
@@ -94,7 +100,7 @@ def test_leases_neither_count_as_locks_nor_hide_them(client: Client) -> None:
     held += [client.lock(f"job-{number:03}", ttl=600) for number in range(ROWS + 1)]
     for lock in held[2 * ROWS :]:
         lock.acquire()
-    locks = Contents(client.kv).locks(b"")
+    locks = contents_of(client).locks(b"")
     assert cells(locks, "name") == [(f"job-{number:03}",) for number in range(ROWS)]
     assert locks["more"]
 
@@ -103,7 +109,7 @@ def test_no_holder_is_guessed_among_too_many_clients(client: Client, monkeypatch
     monkeypatch.setattr(contents, "_CLIENTS", 2)
     permits = client.semaphore("seats", 3, ttl=600)
     assert all(permits.acquire() for _ in range(3))
-    assert cells(Contents(client.kv).locks(b""), "holders", "holding", "waiting") == [([], None, 3)]
+    assert cells(contents_of(client).locks(b""), "holders", "holding", "waiting") == [([], None, 3)]
 
 
 def test_queues_and_services_are_listed_by_their_names(client: Client) -> None:
@@ -113,9 +119,28 @@ def test_queues_and_services_are_listed_by_their_names(client: Client) -> None:
         mails.get().give_back()
         client.queue("other").put("")
         web.register("10.0.0.5:80")
-        queues = Contents(client.kv).queues("mail/€".encode())
+        queues = contents_of(client).queues("mail/€".encode())
         assert cells(queues, "name", "backlog", "consumers", "failures") == [("mail/€", 2, 1, 1)]
-        assert cells(Contents(client.kv).services(b""), "name", "addresses") == [("web", ["10.0.0.5:80"])]
+        assert cells(contents_of(client).services(b""), "name", "addresses") == [("web", ["10.0.0.5:80"])]
+
+
+def test_workers_are_listed_with_the_tasks_of_their_jobs_but_no_arguments(client: Client) -> None:
+    tasks = Tasks("shop", client, ttl=600)
+    send = tasks.task(lambda _: None, name='send "€"')
+    jobs = [send.enqueue("confidential"), send.enqueue(("confidential", "tuple"))]
+    with tasks.queue as queue:
+        for _ in range(8):
+            queue.put("confidential")
+        items = [queue.get() for _ in range(9)]
+        queues = contents_of(client).queues(b"")
+        [worker] = queues["workers"]["rows"]
+        assert (worker["queue"], worker["pid"], worker["running"]) == ("shop", os.getpid(), 9)
+        assert worker["jobs"][:2] == [{"id": job.id, "task": 'send "€"', "try": 1} for job in jobs]
+        assert [job["task"] for job in worker["jobs"][2:]] == [""] * 6
+        assert queues["rows"][0]["age"] > 0
+        assert "confidential" not in json.dumps(queues)
+        for item in items:
+            item.done()
 
 
 @pytest.mark.slow
@@ -125,7 +150,7 @@ def test_pages_of_keys_have_each_key_or_prefix_once(client: Client) -> None:
     client.kv.put_many({b"a/": "", b"a/\xff\x1b\xe2\x80\xae": "", "a0": ""})
     rows, start = [], ""
     while start is not None:
-        page = Contents(client.kv).keys(b"a/", bytes.fromhex(start))
+        page = contents_of(client).keys(b"a/", bytes.fromhex(start))
         rows, start = rows + cells(page, "name", "count"), page["next"]
     middle = [(name, ROWS + 2 if "/" in name else None) for name in names]
     assert rows == [("a/", None), *middle, (r"\xff\x1b\u202e", None)]
@@ -140,7 +165,7 @@ def test_requests_and_answers_do_not_grow_with_the_store(client: Client) -> None
             for home in ("coterie/queue/q/live/item/", "a/", "flat")
             for n in range(size)
         )
-        reader = Contents(client.kv)
+        reader = contents_of(client)
         queues, keys = reader.queues(b""), reader.keys(b"", b"")
         assert (cells(queues, "backlog"), cells(keys, "count")[0], len(keys["rows"])) == (
             [(size,)],
@@ -186,6 +211,9 @@ def test_a_role_sees_only_what_it_may_read_and_no_values(tmp_path: Path) -> None
 def test_rates_count_the_requests_of_others_and_nothing_is_written() -> None:
     with coterie.Cluster(1) as cluster, cluster.connect(timeout=TIMEOUT) as client:
         client.kv.put("a/b", "")
+        mails = client.queue("mails", ttl=600)
+        mails.put("")
+        mails.get().done()  # the dashboard asks for this consumer's items, which members count as a write
         view = overview_of(cluster.url, cluster.secret)
         before = view.read()["store"]["revision"]
         for _ in range(7):

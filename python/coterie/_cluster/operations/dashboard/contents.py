@@ -1,17 +1,23 @@
-"""Lists the locks, queues, services and keys of a store, with a bounded number of requests. Decodes no stored object."""
+"""Lists the locks, queues, services and keys of a store, within limits on requests and time. Decodes no stored object."""
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import json
 import os
+import re
 from collections.abc import Callable
 from typing import Any
 from urllib.parse import quote, unquote_to_bytes
 
+from coterie._cluster.client.cores import Core
 from coterie._cluster.client.holders import LEASES, LOCK_KINDS, QUEUES_PREFIX, lock_infos
 from coterie._cluster.client.keys import RECIPES, prefix_end
 from coterie._cluster.client.keyvalue_sync import KeyValue
 from coterie._cluster.client.values import Entry
+from coterie._cluster.recipes.queues.backlog import Layout
+from coterie._cluster.recipes.queues.survey import Consumer, QueueSurvey
 from coterie.exceptions import AuthError
 
 #: A JSON object for the page.
@@ -24,16 +30,28 @@ _CLIENTS = 1000
 _SHOWN = 200
 # The longest key that may be part of a URL, in bytes.
 _LINKED = 8192
+# Seconds that the search for the oldest due item of one queue may take.
+_SEARCH_MAX = 0.5
+# The start of an item that is a job of `coterie.tasks`, which is a higher layer. The group is the task's name in JSON.
+_JOB = re.compile(
+    rb'\{(?:"tagged": true, )?"task": "((?:[^"\\]|\\.)*?)(?: \(for workers [^"]*\))?", "args": '
+)
 # The readers and the writers of a read-write lock share one row.
 _KINDS = {"reader": "read-write lock", "writer": "read-write lock"}
 
 
 class Contents:
-    """Reads the tables of the page, as far as the client's role allows. `requests` counts the reads."""
+    """Reads the tables of the page, as far as the client's role allows.
 
-    def __init__(self, kv: KeyValue) -> None:
-        self._kv = kv
+    `requests` counts the reads, and `commands` the requests that the members count as writes.
+    """
+
+    def __init__(self, core: Core, timeout: float) -> None:
+        self._core = core
+        self._timeout = timeout
+        self._kv = KeyValue(core, timeout)
         self.requests = 0
+        self.commands = 0
 
     def locks(self, search: bytes) -> Row:
         """Return the locks, semaphores and elections whose names begin with `search`."""
@@ -55,11 +73,25 @@ class Contents:
         return {"rows": rows, "more": len(lock_kinds) > ROWS}
 
     def queues(self, search: bytes) -> Row:
-        """Return the queues whose names begin with `search`."""
+        """Return the queues whose names begin with `search`, and the first workers of these queues."""
         parts = {"backlog": b"live/item/", "consumers": b"live/consumer/", "failures": b"failed/"}
-        return self._recipes(
-            "queue", search, lambda prefix: {it: self._count(prefix + parts[it]) for it in parts}
-        )
+        workers: list[Row] = []
+
+        def describe(prefix: bytes) -> Row:
+            row: Row = {it: self._count(prefix + parts[it]) for it in parts} | {"age": None}
+            name = unquote_to_bytes(prefix.split(b"/")[2])
+            survey = QueueSurvey(self._core, Layout(name.decode(errors="replace")), self._timeout)
+            # The role may not allow the reads, and a program may have stored something else under these keys.
+            with contextlib.suppress(AuthError, ValueError, LookupError, TypeError):
+                consumers = survey.consumers[: ROWS + 1 - len(workers)]
+                workers.extend({"queue": shown(name), **_worker(survey, it)} for it in consumers)
+                row["age"] = survey.oldest_due_age(_SEARCH_MAX)
+            self.requests += survey.reads
+            self.commands += survey.commands
+            return row
+
+        queues = self._recipes("queue", search, describe)
+        return queues | {"workers": {"rows": workers[:ROWS], "more": len(workers) > ROWS}}
 
     def services(self, search: bytes) -> Row:
         """Return the services whose names begin with `search`."""
@@ -172,6 +204,22 @@ class Contents:
             return self._kv.count(prefix)
         except AuthError:
             return None
+
+
+def _worker(survey: QueueSurvey, consumer: Consumer) -> Row:
+    """Return a consumer with its first items. Of their values, only the name of a job's task is shown."""
+    row: Row = {"id": shown(consumer.id.encode()), "running": None, "jobs": []}
+    if (label := consumer.label) is not None:
+        row |= label._asdict() | {"host": shown(os.fsencode(label.host))}
+    if survey.held is not None:
+        keys = survey.held[consumer.id]
+        row["running"] = len(keys)
+        for item in map(survey.item, keys[:_EXAMPLES]):
+            if item is not None and item.consumer == consumer.id:
+                task = json.loads(b'"%b"' % job[1]) if (job := _JOB.match(item.value)) else ""
+                name = shown(task.encode(errors="backslashreplace"))
+                row["jobs"].append({"id": shown(item.name), "task": name, "try": item.tries})
+    return row
 
 
 def shown(data: bytes) -> str:

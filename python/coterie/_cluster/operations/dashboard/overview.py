@@ -10,7 +10,6 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
-from coterie._cluster.client.keyvalue_sync import KeyValue
 from coterie._cluster.connect.urls import member_addresses
 from coterie._cluster.member.dialer import Dialer
 from coterie._cluster.operations.dashboard.contents import Contents, Row
@@ -46,6 +45,7 @@ class Overview:
         # The totals of each member since it started: reads, writes, and the seconds spent on writes.
         self._totals: dict[tuple[int, int], tuple[int, int, float]] = {}
         self._own_reads = 0
+        self._own_writes = 0
         self._examined = -math.inf
         # The cached tables, each with the time at which it expires.
         self._tables: dict[_Table, tuple[float, Row]] = {}
@@ -93,12 +93,13 @@ class Overview:
         if both := totals.keys() & self._totals.keys():
             reads, writes, spent = (sum(totals[it][n] - self._totals[it][n] for it in both) for n in range(3))
             point["reads"] = max(reads - self._own_reads, 0) / (now - self._examined)
-            point["writes"] = writes / (now - self._examined)
-            point["latency"] = spent / writes if writes else None
+            point["writes"] = max(writes - self._own_writes, 0) / (now - self._examined)
+            point["latency"] = spent / writes if writes > self._own_writes else None
         self._history.append(point)
         # Count the dashboard's own reads, to subtract them from the chart's next point. `gather` read the store's
         # status and the archive's state after it fetched the reports, so the totals do not include those reads yet.
         self._own_reads = 2 * bool(facts.store) + bool(facts.archive)
+        self._own_writes = 0
         self._totals = totals
         self._examined = now
 
@@ -131,13 +132,14 @@ class Overview:
         try:
             with contextlib.closing(self._dialer.open(url)) as core:
                 for table in tables:
-                    contents = Contents(KeyValue(core, self._dialer.timeout))
+                    contents = Contents(core, self._dialer.timeout)
                     began = time.monotonic()
                     rows = table.method(contents, *table.arguments)
                     now = time.monotonic()
                     expires = now + max(_REUSE, min(_REST * (now - began), _REUSE_MAX))
                     self._tables[table] = expires, rows
                     self._own_reads += contents.requests
+                    self._own_writes += contents.commands
         except CoterieError as error:
             return str(error)
         return None

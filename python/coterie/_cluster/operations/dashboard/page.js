@@ -2,7 +2,7 @@
 const $ = (id) => document.getElementById(id);
 const number = (n, digits = 0) => n?.toLocaleString("en", { maximumFractionDigits: digits }) ?? "–";
 const rate = (n) => number(n, n < 10 ? 1 : 0);
-const duration = (s) => (s == null ? "–" : s < 1 ? `${rate(s * 1000)} ms` : s < 120 ? `${rate(s)} s` : `${number(s / 60)} min`);
+const duration = (s) => (s == null ? "–" : s < 1 ? `${rate(s * 1000)} ms` : s < 120 ? `${rate(s)} s` : s < 7200 ? `${number(s / 60)} min` : `${number(s / 3600)} h`);
 function bytes(n) {
   const power = Math.min(Math.floor(Math.log2(n || 1) / 10), 4);
   return n == null ? "–" : `${rate(n / 1024 ** power)} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
@@ -64,8 +64,15 @@ const views = {
       element("div", { title: `lease ${lease}` }, label && `${label} · `, `token ${token}`,
         since != null && small(`${host}, process ${pid}, since ${new Date(1000 * since).toLocaleString()}`))), others(it.holding, it.holders)],
     flagged(it.waiting, "warn")]),
-  queues: ({ queues }) => table(queues, ["Name", "Backlog", "Consumers", "Failures"], 1, (it) => [
-    it.name, number(it.backlog), it.backlog && it.consumers === 0 ? span("tag warn", "none") : number(it.consumers), flagged(it.failures, "bad")]),
+  queues: ({ queues }) => table(queues, ["Name", "Backlog", "Consumers", "Failures", "Oldest due"], 1, (it) => [
+    it.name, number(it.backlog), it.backlog && it.consumers === 0 ? span("tag warn", "none") : number(it.consumers), flagged(it.failures, "bad"),
+    it.age === 0 ? "none" : duration(it.age)]),
+  workers: ({ queues }) => table(queues.workers, ["Queue", "Worker", "Jobs", "Running"], 3, (it) => [
+    it.queue,
+    it.host == null ? [it.id, small("of an earlier release")] :
+      [`${it.host}, process ${it.pid}`, small(`since ${new Date(1000 * it.since).toLocaleString()}`)],
+    [it.jobs.map((job) => element("div", {}, job.task && `${job.task} · `, `try ${job.try} · `, span("note", job.id))), others(it.running, it.jobs)],
+    number(it.running)]),
   services: ({ services }) => table(services, ["Name", "Addresses"], 2, (it) => [
     it.name, [it.addresses.map((address) => element("div", {}, address)), others(it.count, it.addresses)]]),
   keys({ keys }) {
@@ -93,7 +100,7 @@ function draw(state) {
   $("summary").textContent = store ? `keys ${number(store.keys)} · leases ${number(store.leases)} · revision ${number(store.revision)}` : "";
   $("trouble").textContent = state.trouble ? `Not up to date: ${state.trouble}.` : "";
   for (const [id, view] of Object.entries(views)) {
-    const isKnown = id === "charts" || id in state;
+    const isKnown = id === "charts" || (id === "workers" ? "queues" : id) in state;
     $(id).classList.toggle("stale", !isKnown);
     const nodes = isKnown ? view(state) : [], present = $(id).childNodes;
     // Unchanged elements stay, so the selection and the focus are kept.

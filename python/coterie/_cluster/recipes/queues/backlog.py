@@ -9,6 +9,7 @@ import hashlib
 import json
 import operator
 import os
+import struct
 import time
 import uuid
 from collections.abc import Iterable
@@ -31,6 +32,10 @@ REQUEST_MAX = 3 << 19
 REQUEST_OVERHEAD = 1024
 # The maximum length of a failure's reason, in characters.
 _REASON_MAX = 300
+#: The `due` of a job that `coterie.tasks` holds back for a rate limit or a pause: the year 3000.
+PARKED = 32_503_680_000.0
+# The value of a ticket: when its item first became due, in seconds since 1970. These bytes sort as the times do.
+_TICKET = struct.Struct(">d")
 
 
 def new_consumer_id(tries: int) -> str:
@@ -142,6 +147,11 @@ def due_after(delay: float | timedelta) -> float:
     return time.time() + checked if (checked := checked_delay("delay", delay)) else 0.0
 
 
+def first_due(ticket: bytes) -> float:
+    """Return the time in the value of a ticket; 0 if release 0.9.0 or earlier has written it, and left it empty."""
+    return _TICKET.unpack(ticket)[0] if len(ticket) == _TICKET.size else 0.0
+
+
 def described(error: BaseException) -> str:
     """Format an exception as a failure reason."""
     # An exception that cannot be converted to a string must not leave the item stuck.
@@ -183,6 +193,11 @@ class Layout:
         """The prefix of all keys of the queue."""
         return self.home
 
+    @property
+    def tickets(self) -> bytes:
+        """The prefix of the items' tickets."""
+        return self.home + b"ticket/"
+
     def consumer(self, consumer: str) -> bytes:
         """Return the key that exists while a consumer lives."""
         return self.consumers + consumer.encode()
@@ -213,7 +228,8 @@ class Layout:
 
     def addition(self, item: StoredItem) -> list[Step]:
         """Return the steps that add an item and its ticket, a second key that `choosers` explains."""
-        return [("put", item.key, item.record()), ("put", self.prefix + b"ticket/" + item.name, b"")]
+        ticket = _TICKET.pack(max(time.time(), item.due))
+        return [("put", item.key, item.record()), ("put", self.tickets + item.name, ticket)]
 
     def revival(self, failure: StoredItem, item: StoredItem) -> list[Step]:
         """Return the steps that replace a failure with an item."""
@@ -225,7 +241,7 @@ class Layout:
 
     def removal(self, item: StoredItem) -> list[Step]:
         """Return the steps that delete an item and its ticket."""
-        return [("delete", item.key, False), ("delete", self.prefix + b"ticket/" + item.name, False)]
+        return [("delete", item.key, False), ("delete", self.tickets + item.name, False)]
 
     def last_freeing(self, batch: list[RawEvent]) -> int:
         """Return the revision of the last event in `batch` that may have freed an item, or 0.

@@ -1,10 +1,11 @@
-"""How a consumer shows that it is alive: with a key that vanishes when its lease ends."""
+"""How a consumer shows that it is alive: with a key that names its process, and vanishes when its lease ends."""
 
 from __future__ import annotations
 
 import contextlib
 
 from coterie._cluster.client.contexts_async import Context
+from coterie._cluster.client.holders import Labels
 from coterie._cluster.client.leases_async import RecipeLease, open_lease
 from coterie._cluster.client.tasks import Mutex, spawn, try_spawn
 from coterie._cluster.recipes.followers_async import persist
@@ -48,7 +49,7 @@ class ConsumerLease:
         with contextlib.suppress(QuotaError):
             lease = await open_lease(RecipeLease, self._context.core, self._ttl, self._context.timeout)
             try:
-                await lease.put_unique(self._keys.consumer(consumer), b"")
+                await lease.put_unique(self._keys.consumer(consumer), Labels().new())
             except BaseException:
                 # The key may have been written. Remove it, or other consumers would consider this id alive.
                 try_spawn(lease.release)

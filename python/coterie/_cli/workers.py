@@ -1,0 +1,89 @@
+"""`coterie workers` lists the workers of a module with their running jobs."""
+
+from __future__ import annotations
+
+import argparse
+import json
+from datetime import datetime, timedelta
+from typing import Any
+
+from coterie._cli._shared import Parser, counted
+from coterie._cli.keys import escaped
+from coterie._cli.worker import add_module, open_stores
+from coterie._cluster.client.contexts_sync import context_of
+from coterie._cluster.client.holders import Label
+from coterie._cluster.recipes.queues.survey import QueueSurvey
+from coterie.tasks._api import call_of
+from coterie.tasks._store import JobStore
+
+_HELP = """
+Prints for each queue how long its oldest due job has waited, and then its workers with their running jobs.
+
+A job is due when it is enqueued, or when its delay ends. Its age compares this machine's clock with that of the
+program that enqueued it. A worker that has died is listed until its ttl ends.
+
+Release 0.9.0 and earlier store neither the host of a worker nor the time of a job. So such a worker has only an
+id, and the age is unknown while such a job is due.
+
+With --json, each queue is one line with the fields queue, oldest_due_seconds and workers. A worker has id, host,
+pid, since (seconds since 1970) and jobs, and a job has id, task and try. What is unknown is null.
+"""
+
+#: A queue or a worker as --json prints it.
+_Row = dict[str, Any]
+
+
+def declare_workers(command: Parser) -> None:
+    """Add the command's description and arguments."""
+    command.describe(_HELP)
+    add_module(command)
+    command.add_client()
+
+
+def run_workers(args: argparse.Namespace) -> None:
+    """Print the workers of each queue."""
+    with open_stores(args) as stores:
+        for queue in map(_read_queue, stores):
+            if args.json:
+                print(json.dumps(queue))
+            else:
+                _print_queue(queue)
+
+
+def _read_queue(store: JobStore) -> _Row:
+    context = context_of(store.client)
+    survey = QueueSurvey(context.core, store.keys, context.timeout)
+    age = survey.oldest_due_age()
+    items = survey.items_in_progress()
+    workers = []
+    for id, label in survey.consumers:
+        jobs = [
+            {"id": store.public_id(item.name.decode()), "task": call_of(item)[0], "try": item.tries}
+            for item in items[id]
+        ]
+        process = dict.fromkeys(Label._fields) if label is None else label._asdict()
+        workers.append({"id": id, **process, "jobs": jobs})
+    return {"queue": store.name, "oldest_due_seconds": age, "workers": workers}
+
+
+def _print_queue(queue: _Row) -> None:
+    if (age := queue["oldest_due_seconds"]) is None:
+        waiting = "a job of an earlier release is due, and its age is unknown"
+    else:
+        waiting = f"the oldest due job has waited {timedelta(seconds=round(age))}" if age else "no job is due"
+    _print(f"{queue['queue']}: {counted(len(queue['workers']), 'worker')}; {waiting}")
+    for worker in queue["workers"]:
+        _print(f"  {_describe(worker)}: {counted(len(worker['jobs']), 'running job')}")
+        for job in worker["jobs"]:
+            _print(f"    {job['id']} {job['task']}, try {job['try']}")
+
+
+def _describe(worker: _Row) -> str:
+    if worker["host"] is None:
+        return f"{worker['id']}, of an earlier release"
+    since = datetime.fromtimestamp(worker["since"]).astimezone()
+    return f"{worker['host']}, process {worker['pid']}, since {since:%Y-%m-%d %H:%M:%S}"
+
+
+def _print(line: str) -> None:
+    print(escaped(line.encode(errors="replace")))

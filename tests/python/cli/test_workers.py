@@ -1,0 +1,45 @@
+"""`coterie workers` shows workers with their jobs, and the age of the oldest due job."""
+
+import json
+import re
+import socket
+import sys
+
+import pytest
+
+from coterie.__main__ import main
+from coterie.tasks._store import worker_client
+from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
+from support.waiting import TIMEOUT, eventually
+
+
+@pytest.mark.slow
+def test_a_worker_is_listed_with_its_job_until_it_stops(shop, monkeypatch, capsys):
+    def workers(*options):
+        assert main(["workers", "shop", "--url", shop.member.url, *options]) == 0
+        del sys.modules["shop"]
+        worker_client.clear()
+        return capsys.readouterr().out
+
+    monkeypatch.syspath_prepend(shop.directory)
+    shop.write('tasks.task(lambda: note("waits") or wait_for("go"), name="wait\\x1b")')
+    assert workers() == "shop: 0 workers; no job is due\n"
+    running, waiting = (shop.enqueue("wait\x1b") for _ in range(2))
+    process = shop.start()
+    eventually(shop.read)
+
+    queue = json.loads(workers("--json"))
+    [worker] = queue["workers"]
+    assert (queue["queue"], worker["host"]) == ("shop", socket.gethostname())
+    assert worker["pid"] == process.pid or sys.platform == "win32"  # there, a launcher starts Python
+    assert worker["jobs"] == [{"id": running.id, "task": "wait\x1b", "try": 1}]
+    assert 0 < queue["oldest_due_seconds"] < TIMEOUT
+    summary, described, job = workers().splitlines()
+    assert re.fullmatch(r"shop: 1 worker; the oldest due job has waited 0:\d\d:\d\d", summary)
+    assert re.fullmatch(rf"  \S+, process {worker['pid']}, since [-\d :]+: 1 running job", described)
+    assert job == rf"    {running.id} wait\x1b, try 1"
+
+    (shop.directory / "go").touch()
+    waiting.result(timeout=TIMEOUT)
+    process.terminate()
+    eventually(lambda: workers() == "shop: 0 workers; no job is due\n")

@@ -1,0 +1,82 @@
+"""The age of a queue's oldest due item, and what it costs to find."""
+
+import time
+
+import pytest
+
+import coterie
+from coterie._cluster.client.contexts_sync import context_of
+from coterie._cluster.recipes.queues import survey
+from coterie._cluster.recipes.queues.backlog import PARKED, Layout, StoredItem
+from support.waiting import TIMEOUT
+
+KEYS = Layout("mails")
+
+
+@pytest.fixture
+def client():
+    with coterie.connect("memory:", timeout=TIMEOUT) as client:
+        yield client
+
+
+@pytest.fixture
+def mails(client):
+    with client.queue("mails", ttl=600) as queue:
+        yield queue
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    """A list with the time, which stands still."""
+    now = [float(int(time.time()))]
+    monkeypatch.setattr(time, "time", lambda: now[0])
+    return now
+
+
+def look(client):
+    return survey.QueueSurvey(context_of(client).core, KEYS, TIMEOUT)
+
+
+def test_the_oldest_item_counts_whatever_its_priority_and_key(client, mails, clock):
+    assert look(client).oldest_due_age() == 0
+    mails.put("old", priority=5, key="k")
+    clock[0] += 10
+    mails.put("urgent", priority=-1)
+    clock[0] += 1
+    assert look(client).oldest_due_age() == 11
+
+
+def test_an_item_ages_from_the_end_of_its_delay_and_not_while_it_runs(client, mails, clock):
+    mails.put("", delay=100)
+    clock[0] += 99
+    assert look(client).oldest_due_age() == 0
+    clock[0] += 4
+    assert look(client).oldest_due_age() == 3
+    item = mails.get()
+    assert look(client).oldest_due_age() == 0
+    item.give_back(delay=20)
+    assert look(client).oldest_due_age() == 0
+    clock[0] += 27
+    assert look(client).oldest_due_age() == 7
+
+
+def test_the_item_of_a_dead_consumer_and_a_parked_item_are_due(client, mails, clock):
+    mails.put("")
+    clock[0] += 5
+    [item] = map(StoredItem.of, client.kv.range(KEYS.items))
+    for state in (item._replace(consumer="dead", tries=1), item._replace(due=PARKED)):
+        client.kv.put(item.key, state.record())
+        assert look(client).oldest_due_age() == 5
+
+
+def test_the_oldest_item_is_found_behind_many_that_wait_for_a_retry(client, mails, clock, monkeypatch):
+    monkeypatch.setattr(survey, "_CANDIDATES", 3, raising=False)
+    monkeypatch.setattr(survey, "_PAGE", 4)
+    for _ in range(10):
+        mails.put("")
+        mails.get().give_back(delay=1000)
+    for _ in range(5):
+        clock[0] += 1
+        mails.put("")
+    assert look(client).oldest_due_age() == 4
+    assert look(client).oldest_due_age(time_limit=-1) is None
