@@ -257,6 +257,17 @@ def test_balancers_take_a_timedelta():
         balance.Proxy("127.0.0.1:0", [f"127.0.0.1:{server.getsockname()[1]}"], **timeouts).close(second)
 
 
+def test_a_latency_is_the_same_as_a_timedelta():
+    def expected(latency):
+        balancer = balance.PeakEwma(["a"], clock=lambda: 0.0)
+        balancer.done(balancer.pick(), latency)
+        return balancer.stats().backends["a"].latency
+
+    assert expected(timedelta(seconds=1.5)) == expected(1.5) != expected(2.5)
+    with pytest.raises(ConfigError, match=r"latency is -1\.0"):
+        expected(timedelta(seconds=-1))
+
+
 def test_the_checker_takes_a_timedelta():
     history = [check.Operation("c1", "write", 1, start=0, end=1)]
     assert check.linearizable(history, timeout=timedelta(minutes=1)).is_linearizable

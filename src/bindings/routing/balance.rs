@@ -26,8 +26,10 @@ pub(crate) use lease::PyLease;
 pub(crate) use proxy::PyProxy;
 use pyo3::exceptions::PyTypeError;
 use pyo3::gc::{PyTraverseError, PyVisit};
+use pyo3::inspect::PyStaticExpr;
 use pyo3::prelude::*;
-use pyo3::types::{PyDict, PyString, PyTuple};
+use pyo3::type_hint_union;
+use pyo3::types::{PyDelta, PyDict, PyString, PyTuple};
 use shared::{new_lock, random_seed, unknown_backend};
 
 use super::ring::PyRing;
@@ -107,6 +109,24 @@ fn healthy(given: &Bound<'_, PyDict>, seed: u64) -> PyResult<Healthy> {
         panic_threshold slow_start
     );
     Ok(Healthy::new(settings, seed))
+}
+
+/// A duration that the user passes as a number or as a `timedelta`. Its range is not checked yet.
+struct Seconds(f64);
+
+impl FromPyObject<'_, '_> for Seconds {
+    type Error = PyErr;
+    const INPUT_TYPE: PyStaticExpr = type_hint_union!(f64::INPUT_TYPE, Duration::INPUT_TYPE);
+
+    fn extract(value: Borrowed<'_, '_, PyAny>) -> PyResult<Self> {
+        // Try a number first, so that the usual case pays nothing for the other.
+        match value.extract::<f64>() {
+            Err(_) if value.is_instance_of::<PyDelta>() => {
+                value.call_method0("total_seconds")?.extract().map(Self)
+            }
+            seconds => seconds.map(Self),
+        }
+    }
 }
 
 /// Converts a number of seconds that Python has validated. Numbers beyond the range of `Duration` saturate at its
@@ -254,7 +274,7 @@ impl PyBalancer {
     /// ----------
     /// backend
     ///     The object that :meth:`pick` returned, or an equal object.
-    /// latency : float
+    /// latency : float or timedelta
     ///     The duration of the request in seconds.
     /// ok : bool, default True
     ///     Whether the request succeeded. A fast failure does not make a backend look fast: policies that
@@ -276,8 +296,9 @@ impl PyBalancer {
     /// >>> balancer.stats().backends[backend].in_flight
     /// 0
     #[pyo3(signature = (backend, latency, ok = true))]
-    fn done(slf: &Bound<'_, Self>, backend: &Bound<'_, PyAny>, latency: f64, ok: bool) -> PyResult<()> {
+    fn done(slf: &Bound<'_, Self>, backend: &Bound<'_, PyAny>, latency: Seconds, ok: bool) -> PyResult<()> {
         let this = Self::built(slf)?;
+        let Seconds(latency) = latency;
         let Ok(latency) = Duration::try_from_secs_f64(latency) else {
             let message = format!("latency is {latency:?}; it must be a number of seconds, from 0 to 1e19");
             return Err(errors::config(message));
