@@ -170,6 +170,11 @@ class Core(Protocol):
     def expire(self, key: Key, ttl: float | None, timeout: float, /) -> bool:
         """Let a key expire after `ttl` seconds, or never, and return whether it exists."""
 
+    def limit_rate(
+        self, key: Key, limit: tuple[int, int, bool], cost: int, timeout: float, /
+    ) -> tuple[bool, int, int, int]:
+        """Ask a `Rate` for `cost` units, and return the arguments of `decision_of`. Only members have this request."""
+
     def put_many(self, items: Sequence[tuple[Key, Value]], timeout: float, /) -> int:
         """Set many keys, not atomically, and return the latest revision; 0 if there are no items."""
 

@@ -53,6 +53,7 @@ class _Requests:
     put_expiring = _Request(cores.Core.put_expiring)
     time_to_live = _Request(cores.Core.time_to_live)
     expire = _Request(cores.Core.expire)
+    limit_rate = _Request(cores.Core.limit_rate)
     put_many = _Request(cores.Core.put_many)
     delete = _Request(cores.Core.delete)
     compare_and_swap = _Request(cores.Core.compare_and_swap)

@@ -154,6 +154,8 @@ def check_backend(context: Context) -> None:
 
 async def decide(context: Context, key: str, rate: Rate, cost: int) -> RateDecision:
     """Take `cost` units from the state in `key`, if `rate` allows it."""
+    if context.capabilities.has_members:
+        return decision_of(*await context.core.limit_rate(key, rate, cost, context.timeout))
     end = time.monotonic() + context.timeout
     backoff = _BACKOFF_MIN
     while True:

@@ -38,6 +38,7 @@ _WRITES = frozenset(
         "delete",
         "compare_and_swap",
         "transaction",
+        "limit_rate",
         "take_item",
         "return_item",
     }
