@@ -1,5 +1,7 @@
 """A FastAPI service that announces its orders by webhook. It needs SQLAlchemy, psycopg, httpx and PostgreSQL.
 
+Two rate limits hold over all its processes: one for each user, and one for its calls to the partner.
+
 Set PGHOST, PGUSER, PGDATABASE, COTERIE_URL and WEBHOOK_URL, and then run:
 
     uvicorn service:app
@@ -10,11 +12,12 @@ Set PGHOST, PGUSER, PGDATABASE, COTERIE_URL and WEBHOOK_URL, and then run:
 
 import asyncio
 import contextlib
+import math
 import os
 from datetime import timedelta
 
 import httpx
-from fastapi import FastAPI
+from fastapi import Depends, FastAPI, HTTPException, Request
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import create_async_engine
 
@@ -36,7 +39,14 @@ async def lifespan(_app):
 app = FastAPI(lifespan=lifespan)
 
 
-@app.post("/orders")
+def limit_orders(request: Request):
+    """Allow each user 30 orders a minute. A service with logins would use the user's id as the key."""
+    decision = tasks.client.rate_limit("orders", 30, per=60).try_acquire(request.client.host)
+    if not decision:
+        raise HTTPException(429, headers={"Retry-After": str(math.ceil(decision.retry_after))})
+
+
+@app.post("/orders", dependencies=[Depends(limit_orders)])
 async def order(item: str):
     async with engine.begin() as database:
         insert = text("INSERT INTO orders (item, state) VALUES (:item, 'new') RETURNING id")
@@ -56,7 +66,7 @@ async def connections():
     await engine.dispose()
 
 
-@tasks.task(time_limit=timedelta(minutes=1))
+@tasks.task(rate=10, per=1, time_limit=timedelta(minutes=1))
 async def announce(order_id):
     async with engine.begin() as database:
         update = text("UPDATE orders SET state = 'announced' WHERE id = :id RETURNING item")

@@ -18,3 +18,15 @@ def test_an_order_is_announced_although_the_receiver_fails_at_first(monkeypatch)
 
         assert client.get(f"/jobs/{job}").json() == "done"
     assert [call.args[0].headers["Idempotency-Key"] for call in receiver.call_args_list] == [job, job]
+
+
+@pytest.mark.usefixtures("coterie_tasks")
+def test_a_user_who_orders_too_often_is_told_when_to_come_back():
+    with TestClient(service.app, client=("192.0.2.1", 1)) as client:
+        responses = [client.post("/orders", params={"item": "tea"}) for _ in range(31)]
+    assert [response.status_code for response in responses] == [200] * 30 + [429]
+    assert 0 < int(responses[-1].headers["Retry-After"]) <= 61
+    assert service.tasks.queue.qsize() == 30
+
+    with TestClient(service.app, client=("192.0.2.2", 1)) as client:
+        assert client.post("/orders", params={"item": "tea"}).status_code == 200

@@ -11,6 +11,7 @@ import socket
 import subprocess
 import sys
 import threading
+import time
 from pathlib import Path
 
 import httpx
@@ -147,14 +148,16 @@ def test_the_django_site_finishes_each_job(site):
     assert [receipt.split()[-1] for receipt in receipts] == emails
 
 
-def test_the_fastapi_service_finishes_each_job(site):
-    received = []
+@pytest.fixture
+def received(site):
+    """The items that the partner of the FastAPI service receives."""
+    items = []
 
     class Receiver(http.server.BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
 
         def do_POST(self):
-            received.append(json.loads(self.rfile.read(int(self.headers["Content-Length"])))["item"])
+            items.append(json.loads(self.rfile.read(int(self.headers["Content-Length"])))["item"])
             self.send_response(204)
             self.end_headers()
 
@@ -162,6 +165,25 @@ def test_the_fastapi_service_finishes_each_job(site):
     threading.Thread(target=receiver.serve_forever).start()
     site.stack.callback(receiver.shutdown)
     site.environment["WEBHOOK_URL"] = f"http://127.0.0.1:{receiver.server_port}"
+    return items
+
+
+@pytest.mark.skipif("COTERIE_LAST_RELEASE" in os.environ, reason="its example has no limits")
+def test_the_limits_of_the_fastapi_service_hold_over_two_servers_and_two_workers(site, received):
+    release = site.release("fastapi_jobs", "limited")
+    servers = [site.serve(release, "uvicorn", "service:app", "--port", "{}") for _ in range(2)]
+    for _ in range(2):
+        site.start(release, "coterie", "worker", "service", "--concurrency", "2")
+    eventually(lambda: (site.directory / "log").read_text().count("running announce") == 2)
+    begin = time.monotonic()
+    codes = [web.post("/orders", params={"item": "tea"}).status_code for web in servers * 20]
+    assert codes == [200] * 30 + [429] * 10
+    site.finish("service")
+    assert len(received) == 30
+    assert time.monotonic() - begin > 2  # ten calls a second
+
+
+def test_the_fastapi_service_finishes_each_job(site, received):
     old = site.release("fastapi_jobs", "old")
     # The new release passes an argument that the old worker's function does not take.
     changes = (
@@ -174,7 +196,8 @@ def test_the_fastapi_service_finishes_each_job(site):
     def order(web, count):
         for _ in range(count):
             items.append(f"item {len(items)}")
-            web.post("/orders", params={"item": items[-1]}).raise_for_status()
+            user = {"X-Forwarded-For": f"192.0.2.{len(items)}"}  # uvicorn trusts a proxy on loopback
+            web.post("/orders", params={"item": items[-1]}, headers=user).raise_for_status()
 
     worker = "coterie", "worker", "service", "--concurrency", "2"
     old_worker = site.start(old, *worker)

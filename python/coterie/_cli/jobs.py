@@ -1,4 +1,4 @@
-"""`coterie jobs` lists the jobs of a module, and retries or discards some."""
+"""`coterie jobs` lists the jobs of a module, retries or discards some, or pauses a task."""
 
 from __future__ import annotations
 
@@ -13,8 +13,9 @@ from coterie._cli._shared import Parser, complain, counted
 from coterie._cli.keys import escaped
 from coterie._cli.worker import add_module, open_stores
 from coterie._cluster.recipes.queues.backlog import StoredItem, unchanged
-from coterie.exceptions import TaskError
+from coterie.exceptions import ConfigError, TaskError
 from coterie.tasks._api import Job, call_of, failures_of
+from coterie.tasks._parking import PARKED, Line, read_paused_tasks
 from coterie.tasks._store import JobStore
 from coterie.tasks._values import with_tags
 
@@ -25,6 +26,8 @@ JSON lacks has a tag, such as {"~tuple": [1, 2]}.
 
 A job that you retry keeps its id, and gets all its tries again. --retry and --discard take ids, or act on all jobs
 of --task. With --status waiting, --discard cancels jobs.
+
+After --task NAME --pause, no worker starts a job of that task until --resume. Running jobs go on.
 """
 
 #: A job as --json prints it.
@@ -47,6 +50,8 @@ def declare_jobs(command: Parser) -> None:
     actions = command.add_mutually_exclusive_group()
     actions.add_argument("--retry", nargs="*", metavar="ID", help="enqueue failed jobs again")
     actions.add_argument("--discard", nargs="*", metavar="ID", help="delete failed or waiting jobs")
+    actions.add_argument("--pause", action="store_true", help="let no job of --task start")
+    actions.add_argument("--resume", action="store_true", help="end the pause of --task")
     command.add_client()
 
 
@@ -55,6 +60,9 @@ def run_jobs(args: argparse.Namespace) -> None:
     ids = args.discard if args.retry is None else args.retry
     _check(args, ids)
     with open_stores(args) as stores:
+        if args.pause or args.resume:
+            _pause_or_resume(stores, args)
+            return
         jobs = list(_select(stores, args))
         if ids is not None:
             _change(jobs, ids, args)
@@ -73,10 +81,30 @@ def _check(args: argparse.Namespace, ids: list[str] | None) -> None:
     refuse = args.commands[args.command].error
     if ids == [] and args.task is None:
         refuse("--retry and --discard need ids or --task")
+    if (args.pause or args.resume) and args.task is None:
+        refuse("--pause and --resume need --task")
     if args.retry is not None and args.status != "failed":
         refuse("only failed jobs can be retried")
     if args.discard is not None and args.status == "running":
         refuse("running jobs cannot be discarded")
+
+
+def _pause_or_resume(stores: Iterable[JobStore], args: argparse.Namespace) -> None:
+    # A task that the module has lost may still be paused.
+    lines = [
+        Line(it, args.task) for it in stores if it.has_task(args.task) or Line(it, args.task).is_paused()
+    ]
+    if not lines:
+        raise ConfigError(
+            f"the module has no task {args.task!r}: give its name, or in Django its dotted path"
+        )
+    for line in lines:
+        if args.pause:
+            line.pause()
+        else:
+            line.resume()
+    verb = "paused" if args.pause else "resumed"
+    print(json.dumps({"task": args.task, "paused": args.pause}) if args.json else f"{verb} {args.task}")
 
 
 def _select(stores: Iterable[JobStore], args: argparse.Namespace) -> Iterator[tuple[JobStore, _Row]]:
@@ -98,15 +126,19 @@ def _read_live_jobs(store: JobStore, status: str) -> list[_Row]:
     entries = store.client.kv.range(store.keys.live)
     consumers = {entry.key for entry in entries if entry.key.startswith(store.keys.consumers)}
     items = sorted(StoredItem.of(entry) for entry in entries if entry.key not in consumers)
+    paused, _ = read_paused_tasks(store)
     rows = []
     for item in items:
         if (store.keys.consumer(item.consumer) in consumers) == (status == "running"):
             task, args, kwargs = call_of(item)
-            due = datetime.fromtimestamp(item.due, UTC).isoformat(timespec="seconds") if item.due else None
+            is_delayed = item.due not in (0, PARKED)
+            due = datetime.fromtimestamp(item.due, UTC).isoformat(timespec="seconds") if is_delayed else None
             id = store.public_id(item.name.decode())
             rows.append(
                 {"id": id, "task": task, "args": args, "kwargs": kwargs, "tries": item.tries, "due": due}
             )
+            if status == "waiting" and (task in paused or item.due == PARKED):
+                rows[-1]["waits_for"] = "resume" if task in paused else "turn"
     return rows
 
 
@@ -119,6 +151,7 @@ def _print_job(row: _Row, status: str) -> None:
         state = f"runs in try {row['tries']}"
     else:
         state = f"waits for try {row['tries'] + 1}" + (f", due {row['due']}" if row["due"] else "")
+        state += {"resume": ", paused", "turn": ", rate-limited"}.get(row.get("waits_for", ""), "")
     print(escaped(f"{row['id']} {call} {state}".encode(errors="replace")))
     if status == "failed":
         details = escaped((row["traceback"] or row["reason"]).encode(errors="replace"), keep="\n")

@@ -4,6 +4,7 @@
 # The worker's process: `_worker` has a thread for each process, which `_processes` starts and watches by a `_plans.Plan`.
 # `_dispatching` takes the jobs for their slots. `_settling` begins each try and stores its end, of which `_events` tells
 # the log and `_metrics`. `_schedules` enqueues periodic jobs.
+# `_admission` applies pauses and rate limits to the jobs that were taken, and `_parking` sets aside those that must wait.
 # A job's process: `_child` is its main function, `_shared_child` fills several slots, and `_running` calls hooks and task.
 # `_protocol` has the messages between the two.
 # `_draining` runs jobs in the process of a test. `_framework` has what workers and drains do for Django, and the modules
@@ -16,6 +17,7 @@
 # - To *settle* a try is to store its end: the job is done, has failed, or is due again.
 # - The *stage* of a try says how it ends if it is cut short now: as not started, as failed, or as given up.
 # - To *drain* is to run all jobs in the calling process, without waiting for their delays.
+# - A *turn* is a rate limit's permission to start one try. A job that lacks one, or is paused, is *parked*.
 # - A *slot* is a process's capacity for one job at a time.
 
 from typing import TYPE_CHECKING

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, ParamSpec, Self, Typ
 from coterie._base import simulated
 from coterie._cluster.client.arguments import refused, seconds, text, wait_timeout, whole_number
 from coterie._cluster.client.contexts_sync import context_of
+from coterie._cluster.client.holds import checked_ttl
 from coterie._cluster.connect.interface_sync import Client, WorkQueue
 from coterie._cluster.recipes.caches.results import DEFAULT_RESERVE
 from coterie._cluster.recipes.queues.backlog import StoredItem, checked_delay, unchanged
@@ -27,6 +28,7 @@ from coterie.exceptions import ConfigError, TaskError
 from coterie.tasks._cells import may_replace_task, note_task, with_hook
 from coterie.tasks._draining import Drain
 from coterie.tasks._modules import HasStore, running_module
+from coterie.tasks._parking import Line
 from coterie.tasks._plans import Plan, plan_for
 from coterie.tasks._running import in_seconds
 from coterie.tasks._schedules import Cron, Scheduler
@@ -135,6 +137,8 @@ class Tasks(HasStore):
         timezone: str | tzinfo | None = None,
         priority: int = 0,
         max_lateness: float | timedelta | None = None,
+        rate: int | None = None,
+        per: float | timedelta | None = None,
     ) -> Callable[[Callable[P, R]], Task[P, R]]: ...
     def task(
         self,
@@ -149,6 +153,8 @@ class Tasks(HasStore):
         timezone: str | tzinfo | None = None,
         priority: int = 0,
         max_lateness: float | timedelta | None = None,
+        rate: int | None = None,
+        per: float | timedelta | None = None,
     ) -> object:
         """Register a function as a task. Use it as a decorator, with or without arguments.
 
@@ -184,11 +190,16 @@ class Tasks(HasStore):
         max_lateness
             For a periodic task: seconds after the start of a period, from which on its job no longer starts. It is then
             canceled or not enqueued, with a warning. Retries are not limited.
+        rate, per
+            All workers together start at most `rate` tries in any `per` seconds. A job that waits for its turn uses no
+            try and no slot, and keeps its place among the task's jobs. `drain` ignores the limit.
         """
         if function is None:
             limits: dict[str, Any] = {"time_limit": time_limit, "tries": tries, "max_lateness": max_lateness}
             schedule: dict[str, Any] = {"every": every, "cron": cron, "timezone": timezone}
-            return functools.partial(self.task, name=name, priority=priority, **limits, **schedule)
+            return functools.partial(
+                self.task, name=name, priority=priority, rate=rate, per=per, **limits, **schedule
+            )
         if not callable(function):
             raise refused("function", function, "a function; give a name as name=…")
         name = function.__name__ if name is None else text("name", name)
@@ -208,6 +219,7 @@ class Tasks(HasStore):
         spec.tries = optional_count("tries", tries)
         spec.priority = operator.index(priority)
         spec.max_lateness = optional_seconds("max_lateness", max_lateness) or inf
+        spec.rate = _checked_rate(name, rate, per)
         spec.cron = None if cron is None else Cron(cron, timezone)
         if spec.every or spec.cron:
             spec.encoded((), {})
@@ -409,6 +421,32 @@ class Task(Generic[P, R_co]):
         task._options = self._options | {name: value for name, value in given.items() if value is not None}
         return task
 
+    def pause(self) -> None:
+        """Let no worker start this task's jobs until `resume`. Running jobs go on, and `enqueue` still works.
+
+        Examples
+        --------
+        >>> import coterie
+        >>> from coterie.tasks import Tasks
+        >>> with coterie.connect("memory:") as client:
+        ...     tasks = Tasks("numbers", client)
+        ...     task = tasks.task(abs)
+        ...     task.pause()
+        ...     job = task.enqueue(-1)
+        ...     tasks.drain()
+        ...     print(task.is_paused(), job.status())
+        True waiting
+        """
+        Line(self._store, self.name).pause()
+
+    def resume(self) -> None:
+        """End a `pause`. The jobs keep their places in the queue."""
+        Line(self._store, self.name).resume()
+
+    def is_paused(self) -> bool:
+        """Return whether the task is paused."""
+        return Line(self._store, self.name).is_paused()
+
     def __repr__(self) -> str:
         return f"<Task {self.name!r} of {self._store!r}>"
 
@@ -582,6 +620,14 @@ def new_store(
     store = kind(name, client, in_seconds(result_ttl), settings, budget)
     store.reserved_share = reserve
     return store
+
+
+def _checked_rate(task: str, rate: int | None, per: float | timedelta | None) -> tuple[int, float] | None:
+    if rate is None and per is None:
+        return None
+    if rate is None or per is None:
+        raise ConfigError(f"the task {task!r} needs both rate= and per=, as in rate=100, per=60")
+    return whole_number("rate", rate, 1), checked_ttl(per, "per")
 
 
 def _checked_hook(hook: Hook) -> Hook:

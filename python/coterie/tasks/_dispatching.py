@@ -112,7 +112,7 @@ class Dispatcher:
             return
         tries = []
         try:
-            for item in items:
+            for item in self._settler.admission.admit(items):
                 if (current := self._settler.begin(item)) is not None:
                     tries.append(current)  # noqa: PERF401 - those before an error must still run
         finally:
@@ -132,9 +132,7 @@ class Dispatcher:
         with self._changed:
             self._used += len(tries)
             self._held += len(tries)
-            alone = [
-                each for each in tries if each.attempt.number > 1 and each.attempt.job in self._run_alone
-            ]
+            alone = [each for each in tries if self._must_run_alone(each)]
             shares, left = self._distribute([each for each in tries if each not in alone])
         for current in alone:
             self._isolated.put(current)
@@ -143,6 +141,11 @@ class Dispatcher:
                 self._end_later(process, [(current, _REQUEUED) for current in share])
         if left:  # their process has ended while they were taken
             self._end_later(None, [(current, _REQUEUED) for current in left])
+
+    def _must_run_alone(self, current: Try) -> bool:
+        attempt = current.attempt
+        may_have_run = attempt.number > 1 or self._settler.admission.needs_turn(attempt.value)
+        return may_have_run and attempt.job in self._run_alone
 
     def _distribute(self, tries: list[Try]) -> tuple[dict[JobProcess, list[Try]], list[Try]]:
         """Give each try a slot in the process with the most room. Also return the tries that get none."""
@@ -237,6 +240,8 @@ class Dispatcher:
                 is_requeued = loss.is_explained and current.attempt.job not in self._requeued
                 if is_requeued:
                     self._requeued.append(current.attempt.job)
+                elif is_requeued := self._settler.admission.needs_turn(current.attempt.value):
+                    self._run_alone.append(current.attempt.job)  # when the queue has given it a new turn
             if is_requeued:
                 self._end_later(None, [(current, _REQUEUED)])
             else:

@@ -32,6 +32,7 @@ from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
 from django.tasks.signals import task_enqueued, task_finished, task_started
 from django.utils import timezone
 from django.utils.json import normalize_json
+from django.utils.module_loading import import_string
 
 from coterie._base import simulated
 from coterie._cluster.client.arguments import refused
@@ -253,6 +254,12 @@ class _QueueStore(JobStore):
             holds.add(self, item, time.time() + self.hold_timeout)
         else:
             self.add(item)
+
+    def has_task(self, name: str) -> bool:
+        try:
+            return isinstance(import_string(name), Task)
+        except ImportError:
+            return False
 
     def prepare(self, attempt: Attempt, job: dict[str, Any]) -> Call:
         task = self._task(job)

@@ -19,6 +19,7 @@ from coterie._cluster.recipes.queues.backlog import StoredItem
 from coterie.exceptions import TaskError
 from coterie.tasks import _framework as framework
 from coterie.tasks._drained_jobs import REREAD_MAX, AllJobs, jobs_to_drain
+from coterie.tasks._parking import without_paused
 from coterie.tasks._running import Outcome, Scope, exceeded, postponement, run, within_limit
 from coterie.tasks._settling import Settler, Try
 from coterie.tasks._store import Call, JobStore
@@ -72,7 +73,13 @@ class Drain:
     def _run_all(self, kind: type[LocalScope], run_coroutine: framework.LoopRunner) -> None:
         new_scope = functools.partial(kind, run_coroutine, contextvars.copy_context())
         sources = [*map(jobs_to_drain, self._stores)]
-        settlers = {store: Settler(store, self._stopped, skips_delays=True) for store in self._stores}
+        limits_rates = not self._skips_delays
+        settlers = {
+            store: Settler(store, self._stopped, skips_delays=True, limits_rates=limits_rates)
+            for store in self._stores
+        }
+        for settler in settlers.values() if limits_rates else ():
+            settler.admission.release_due()
         tries_left = _TRIES_MAX + sum(source.count() * source.store.tries for source in sources)
         with new_scope() as scope:
             for store in self._stores:
@@ -105,7 +112,7 @@ class Drain:
             self._delayed = [
                 (item, source.store)
                 for source in sources
-                for item in source.read()
+                for item in without_paused(source.store, source.read())
                 if item.due and not item.consumer and item.name.decode() not in self._stuck
             ]
             self._delayed.sort(key=lambda each: -each[0].due)

@@ -20,6 +20,7 @@ from coterie._cluster.recipes.queues.backlog import REQUEST_MAX, Return, StoredI
 from coterie._cluster.recipes.queues.items import count_as_try, stored_item_of
 from coterie._cluster.recipes.queues.workers import finish_together
 from coterie.exceptions import CompactedError, LockLostError, RequestError, StoppedError
+from coterie.tasks._admission import Admission
 from coterie.tasks._events import (
     Listener,
     TryEnd,
@@ -30,9 +31,10 @@ from coterie.tasks._events import (
     report_to_sentry,
 )
 from coterie.tasks._exceptions import rebuild_exception
-from coterie.tasks._running import LOST_WORKER, Outcome
+from coterie.tasks._parking import task_of
+from coterie.tasks._running import LOST_WORKER, Outcome, outcome_of
 from coterie.tasks._schedules import is_too_late
-from coterie.tasks._store import Attempt, JobStore, decoded, to_json
+from coterie.tasks._store import Attempt, JobStore, to_json
 
 _log = logging.getLogger("coterie.tasks")
 #: The retry interval during an outage, in seconds.
@@ -92,12 +94,20 @@ Ending = tuple[Try, Outcome]
 class Settler:
     """Begins and ends the tries of one queue. With `skips_delays`, a failed job is due again at once."""
 
-    def __init__(self, store: JobStore, aborted: threading.Event, *, skips_delays: bool = False) -> None:
+    def __init__(
+        self,
+        store: JobStore,
+        aborted: threading.Event,
+        *,
+        skips_delays: bool = False,
+        limits_rates: bool = True,
+    ) -> None:
         self._store = store
         self._aborted = aborted
         self._retry_delay = 0.0 if skips_delays else None
         self._worker = f"{socket.gethostname()}:{os.getpid()}"
         self.queue = store.worker_queue()
+        self.admission = Admission(store, self.queue, self._wait_for_refusal, limits_rates=limits_rates)
         self.listeners: list[Listener] = [report_to_sentry, log_end]
         #: The tries that have begun and not ended, by job. The lock also guards their lists of items.
         self.running: dict[str, Try] = {}
@@ -108,7 +118,7 @@ class Settler:
 
     def run(self, item: WorkItem, runner: Callable[[Try], Outcome]) -> None:
         """Run one try of a job, and finish its item or give it back."""
-        if (current := self.begin(item)) is None:
+        if not self.admission.admit([item]) or (current := self.begin(item)) is None:
             return
         try:
             outcome = runner(current)
@@ -134,7 +144,7 @@ class Settler:
                 current.follows_loss = self._was_held(stored)
             elif is_too_late(self._store, stored):
                 _log.warning(
-                    "%s %s is canceled, because it is too late", escape_line(_task_of(item.value)), job
+                    "%s %s is canceled, because it is too late", escape_line(task_of(item.value)), job
                 )
                 self._end_items(current, self._cancel)
                 return None
@@ -183,7 +193,7 @@ class Settler:
     def note_exhausted(self, item: StoredItem) -> None:
         """Emit the event of a job that the queue has failed, because its last try was lost with its worker."""
         if item.consumer and (job := item.name.decode()) not in self.running:
-            self.emit(job, _task_of(item.value), item.tries, LOST_WORKER, None)
+            self.emit(job, task_of(item.value), item.tries, LOST_WORKER, None)
 
     def emit(self, job: str, task: str, number: int, outcome: Outcome, seconds: float | None) -> TryEnd:
         """Tell the listeners of the end of a try."""
@@ -198,7 +208,7 @@ class Settler:
         attempt = current.attempt
         now = time.time()
         current.record |= {"finished": now, "error": outcome.error, "trace": outcome.trace}
-        task = current.task or _task_of(attempt.value)
+        task = current.task or task_of(attempt.value)
         if outcome == LOST_WORKER:  # the try that has ended is the previous one
             end = self.emit(attempt.job, task, attempt.number - 1, outcome, None)
         else:
@@ -320,6 +330,9 @@ class Settler:
             self._store.keep("canceled", stored_item_of(item).name.decode(), b"")
         item.done()
 
+    def _wait_for_refusal(self, error: RequestError) -> float:
+        return self._wait_for_obstacle(outcome_of("not started", error), "")
+
     def _wait_for_obstacle(self, outcome: Outcome, job: str) -> float:
         """Log why a job cannot start, and return its delay."""
         now = time.monotonic()
@@ -404,11 +417,3 @@ def _split_into_batches(endings: Sequence[Ending]) -> Iterator[list[Ending]]:
         size += own_size
     if batch:
         yield batch
-
-
-def _task_of(value: bytes) -> str:
-    """Return the name of the task in the value of an item."""
-    try:
-        return str(decoded(value)["task"])
-    except (ValueError, RecursionError):
-        return "job"

@@ -5,6 +5,8 @@ A job is an item of a work queue. These keys lie beside the queue's own, and end
 - ``result/``: the result. ``dropped/``: why a job that is done has no result. ``canceled/``: empty.
 - ``history/``: the call and its tries, if the store keeps them. Like the keys above, it expires and has a budget.
 - ``trace/``: the last try of a failed job. It is deleted with the failure.
+
+`_parking` describes the keys of paused and rate-limited tasks.
 """
 
 from __future__ import annotations
@@ -86,6 +88,8 @@ class TaskSpec:
     # The last arguments that the function was found to take: their number, and the names of those by keyword.
     _accepted: tuple[int, tuple[str, ...]] | None = None
     priority = 0
+    #: At most this many jobs start in this many seconds.
+    rate: tuple[int, float] | None = None
     #: Seconds after the start of its period, from which on a periodic job no longer starts.
     max_lateness = inf
     #: Returns the start and the end of the period of a cron expression that contains a given time.
@@ -247,6 +251,10 @@ class JobStore:
 
     def _most_tries(self) -> int:
         return max([self.tries, *(task.tries or 0 for task in self.tasks.values())])
+
+    def has_task(self, name: str) -> bool:
+        """Return whether this process can run the jobs of a task."""
+        return name in self.tasks
 
     def prepare(self, attempt: Attempt, job: dict[str, Any]) -> Call:  # noqa: ARG002 - Django's store needs it
         """Return the call for a decoded queue item, or raise `UnknownTaskError`."""

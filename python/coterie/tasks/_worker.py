@@ -178,7 +178,7 @@ class Worker:
         with signals.single_ctrl_c():
             try:
                 with contextlib.suppress(KeyboardInterrupt):
-                    self._enqueue_periodic()
+                    self._make_jobs_due()
                     with Uninterrupted():
                         waits = not self._options.burst
                         futures += (threads.submit(it.run, waits=waits) for it in self._dispatchers.values())
@@ -188,7 +188,7 @@ class Worker:
                     for source in self._sources:
                         self._announce(source.store)
                     while len(self._ends) < len(futures) and not (any(self._ends) or self._errors):
-                        self._sleep(INTERVAL if self._options.burst else self._enqueue_periodic())
+                        self._sleep(INTERVAL if self._options.burst else self._make_jobs_due())
                 self._stop()
                 _log.info("stopping when the running jobs have ended")
                 while len(self._ends) < len(futures):
@@ -234,8 +234,11 @@ class Worker:
         with contextlib.suppress(Empty):
             self._wakeups.get(timeout=min(seconds, signals.WAIT_MAX))
 
-    def _enqueue_periodic(self) -> float:
-        return min(source.scheduler.enqueue_due() for source in self._sources)
+    def _make_jobs_due(self) -> float:
+        """Enqueue periodic jobs and release parked ones. Return the seconds until the next call."""
+        return min(
+            min(it.scheduler.enqueue_due(), it.settler.admission.release_due()) for it in self._sources
+        )
 
     def _serve(self, source: _Source, slots: int) -> None:
         """Keep one process running jobs, and replace it when it ends."""

@@ -134,10 +134,18 @@ def take_exactly(queue: WorkQueue, item: StoredItem) -> WorkItem | None:
 
 def finish_together(queue: WorkQueue, items: Sequence[WorkItem], steps: Sequence[Step]) -> bool:
     """Remove taken items, in one transaction with other steps. Do nothing and return False if one of them was lost."""
+    keys = consumer_of(queue).keys
+    removals = [step for item in items for step in keys.removal(stored_item_of(item))]
+    return end_together(queue, items, [*steps, *removals])
+
+
+def end_together(
+    queue: WorkQueue, items: Sequence[WorkItem], steps: Sequence[Step], conditions: Sequence[Compare] = ()
+) -> bool:
+    """Run steps that remove or delay taken items. Do nothing and return False if one was lost, or a condition fails."""
     consumer = consumer_of(queue)
     stored = [*map(stored_item_of, items)]
-    removals = [step for item in stored for step in consumer.keys.removal(item)]
-    succeeded, revision = _commit(consumer, [*map(unchanged, stored)], [*steps, *removals])
+    succeeded, revision = _commit(consumer, [*conditions, *map(unchanged, stored)], [*steps])
     if succeeded:
         for item in items:
             mark_ended(item)
