@@ -34,6 +34,7 @@ TABLES = {
     "members": "bench_members.py --without inside,follower --kills 3",
     "recipes": "bench_kit.py --only object,read,mirror,queue,transaction",
     "tasks": "bench_tasks.py",
+    "rate limits": "bench_rate_limits.py",
     "local": "bench_local.py",
     "backends": "bench_backends.py",
     "pool": "bench_pool.py --quick --only 'map of small ints;map of dataclasses;map of array rows;map of items;"

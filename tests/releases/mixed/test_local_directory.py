@@ -86,3 +86,24 @@ def test_a_lock_has_no_second_holder_under_random_kills(first, start, tmp_path):
     _, tokens, counts = zip(*turns(), strict=True)
     for numbers in ([*map(int, tokens)], [*map(int, counts)]):
         assert numbers == sorted(set(numbers))
+
+
+def test_the_first_rate_limit_ends_the_format_of_the_release(start, tmp_path):
+    release = [os.environ["COTERIE_PYTHON_BEFORE"], "-I", "-c"]
+    program = f"import coterie; print(coterie.connect('local:store', timeout={TIMEOUT}).kv['color'])"
+    url = f"local:{tmp_path / 'store'}"
+    with coterie.connect(url, timeout=TIMEOUT) as client:
+        client.kv["color"] = "green"
+    server = start("release", "-c", holding("door"))
+    with coterie.connect(url, timeout=TIMEOUT) as client:
+        limit = client.rate_limit("logins", 1, per=3600)
+        with pytest.raises(coterie.RequestError, match="finish the upgrade"):
+            limit.try_acquire()
+        server.kill()
+        server.wait()
+        assert limit.try_acquire()
+        assert b"green" in subprocess.check_output([*release, program], cwd=tmp_path)
+    refusal = subprocess.run([*release, program], cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert "start the build that wrote it" in refusal.stderr
+    with coterie.connect(url, timeout=TIMEOUT) as client:
+        assert not client.rate_limit("logins", 1, per=3600).try_acquire()

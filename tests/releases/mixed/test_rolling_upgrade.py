@@ -8,6 +8,7 @@ import functools
 import os
 import shutil
 import socket
+import subprocess
 import sys
 import time
 
@@ -19,6 +20,15 @@ from support.waiting import eventually
 
 NAMES = "abc"
 HOUR = 3600
+SHOP = """
+from coterie.tasks import Tasks
+
+tasks = Tasks("shop")
+
+@tasks.task
+def double(number):
+    return 2 * number
+"""
 
 
 class Deployment:
@@ -39,9 +49,9 @@ class Deployment:
         self.stack.callback(interpreter.kill)
         return interpreter
 
-    def member(self, name, python):
+    def member(self, name, python, **settings):
         member = self.start(python)
-        options = f"listen={self.peers[name]!r}, peers={self.peers}, data_dir={name!r}"
+        options = f"listen={self.peers[name]!r}, peers={self.peers}, data_dir={name!r}, **{settings}"
         member.assign(member=f"coterie.Member({name!r}, {options})")
         return member
 
@@ -51,9 +61,12 @@ class Deployment:
         return client
 
     def upgrade(self, name):
+        self.replace(name, sys.executable)
+
+    def replace(self, name, python, **settings):
         self.members[name]("member.close()")
         self.members[name].kill()
-        self.members[name] = self.member(name, sys.executable)
+        self.members[name] = self.member(name, python, **settings)
         self.members[name]("member.kv.get('ready')")
 
 
@@ -135,3 +148,46 @@ def test_expiring_keys_keep_a_deadline(deployment):
         assert reader(f"client.kv.get({key!r})") == b"value"
         remaining = reader(f"client.kv.ttl({key!r})")
         assert HOUR - (time.monotonic() - started) - 1 <= remaining <= HOUR
+
+
+def test_jobs_run_throughout_and_rate_limits_begin_with_the_last_member(deployment):
+    prelude = read_program(__file__, "job_load.py")
+    clients = [deployment.client(python, prelude) for python in (deployment.release, sys.executable)]
+    old, new = clients
+    (deployment.directory / "shop.py").write_text(SHOP)
+    url = f"coterie://{','.join(deployment.peers.values())}"
+    for python in ([deployment.release, "-E"], [sys.executable]):
+        words = [*python, "-m", "coterie", "worker", "shop", "--processes=1"]
+        worker = subprocess.Popen(words, cwd=deployment.directory, env=os.environ | {"COTERIE_URL": url})
+        deployment.stack.callback(deployment.stack.enter_context(worker).kill)
+    for client in clients:
+        client.assign(load=f"begin({url!r})")
+
+    def await_progress():
+        for client in clients:
+            client.assign(goal="len(results) + 10")
+            eventually(functools.partial(client, "len(results) >= goal or load.done()"))
+
+    for member in NAMES:
+        await_progress()
+        assert "finish the upgrade" in new("try_rate_limit(client)")
+        deployment.upgrade(member)
+    eventually(lambda: new("try_rate_limit(client)") == "allowed")
+    await_progress()
+
+    for client in clients:
+        results = client("finish(load)")
+        assert results == [2 * number for number in range(len(results))]
+    assert old("client.kv.count('coterie/rate_limits/')") == 1
+
+
+def test_members_that_are_held_in_the_format_of_the_release_can_be_downgraded(deployment):
+    old = deployment.client(deployment.release)
+    new = deployment.client(sys.executable, read_program(__file__, "job_load.py"))
+    for member in NAMES:
+        deployment.replace(member, sys.executable, format_version=9, snapshot_entries=100)
+    new(f"[client.kv.put(f'key/{{number}}', 'value', ttl={HOUR}) for number in range(300)]")
+    assert "finish the upgrade" in new("try_rate_limit(client)")
+    for member in NAMES:
+        deployment.replace(member, deployment.release)
+    assert old("client.kv.count('key/')") == 300

@@ -1,4 +1,4 @@
-"""Directories in the formats that members no longer write, from `tests/data/formats.tar.xz`."""
+"""Directories in each format, from `tests/data/formats.tar.xz`."""
 
 import json
 import tarfile

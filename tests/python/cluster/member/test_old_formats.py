@@ -18,7 +18,17 @@ from support.waiting import TIMEOUT, eventually
 NAMES = ["n0", "n1", "n2"]
 
 
-def check_cluster(directory: Path, written) -> None:
+def remaining_logins(client):
+    """Since format 10, `programs/old_directories.py` takes two units before its snapshot, and one after it."""
+    return client.rate_limit("logins", 5, per=90 * 365 * 86400).try_acquire("ann", 0).remaining
+
+
+def has_rate_limits(client):
+    with contextlib.suppress(coterie.RequestError):
+        return remaining_logins(client) >= 0
+
+
+def check_cluster(directory: Path, written, logins=5) -> None:
     """Start two of the three members of `programs/old_directories.py`, use the cluster, and start the third."""
     peers = {name: f"127.0.0.1:{port}" for name, port in zip(NAMES, free_ports(3), strict=True)}
     options = {"secret": directory / "secret", "timeout": TIMEOUT}
@@ -50,12 +60,14 @@ def check_cluster(directory: Path, written) -> None:
 
         last = start("n2")
         assert (contents(last), last.kv["two"]) == (written, b"2")
+        eventually(lambda: has_rate_limits(last))
+        assert remaining_logins(last) == logins
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", range(1, 10))
+@pytest.mark.parametrize("version", range(1, 11))
 def test_a_cluster_of_each_format_opens_whole_with_one_member_down(tmp_path, version):
-    check_cluster(tmp_path, unpack(f"format-{version}", tmp_path))
+    check_cluster(tmp_path, unpack(f"format-{version}", tmp_path), 2 if version >= 10 else 5)
 
 
 @pytest.mark.skipif("COTERIE_PYTHON_BEFORE" not in os.environ, reason="`make test-upgrade` installs releases")
@@ -67,7 +79,7 @@ def test_the_members_of_a_release_are_all_stopped_and_replaced(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", range(1, 10))
+@pytest.mark.parametrize("version", range(1, 11))
 def test_a_directory_of_each_format_can_be_backed_up_and_restored(tmp_path, version):
     written = unpack(f"format-{version}", tmp_path)
     target = tmp_path / "restored"
@@ -75,6 +87,7 @@ def test_a_directory_of_each_format_can_be_backed_up_and_restored(tmp_path, vers
     assert main(["restore", str(tmp_path / "backup"), "--data-dir", str(target), "--name", "a"]) == 0
     with coterie.Member("a", listen="127.0.0.1:0", data_dir=target, timeout=TIMEOUT) as member:
         assert {it.key: (it.value, it.mod_revision) for it in member.kv.range("key/")} == written
+        assert remaining_logins(member) == (2 if version >= 10 else 5)
 
 
 @pytest.mark.parametrize("version", [1, 8])

@@ -14,6 +14,8 @@ directory = Path(sys.argv[2])
 settings = {"advertise": "127.0.0.1:0", "segment_bytes": 1 << 16, "timeout": 60}
 if sys.argv[3:]:
     settings["format_version"] = int(sys.argv[3])
+has_rate_limits = settings.get("format_version", 0) >= 10
+NINETY_YEARS = 90 * 365 * 86400
 
 if kind == "cluster":
     # Three members with a snapshot, a log after it, and a lock that is held.
@@ -21,7 +23,11 @@ if kind == "cluster":
     client = cluster.connect(timeout=60)
     for number in range(250):
         client.kv[f"key/{number % 200}"] = str(number)
+        if number == 0 and has_rate_limits:
+            client.rate_limit("logins", 5, per=NINETY_YEARS).try_acquire("ann", 2)
     del client.kv["key/0"]
+    if has_rate_limits:
+        client.rate_limit("logins", 5, per=NINETY_YEARS).try_acquire("ann")
     lock = client.lock("door", ttl=3600)
     lock.acquire()
     (directory / "token").write_text(str(lock.token))
