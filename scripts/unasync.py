@@ -1,6 +1,6 @@
 """Compare the client for threads with the code generated from the one for event loops; --write updates it.
 
-The two clients differ only in how they wait, so each `NAME_sync.py` in `_cluster` is generated
+The two clients differ only in how they wait, so each `NAME_sync.py` is generated
 from `NAME_async.py` beside it. The real differences are in `_cluster/client`: `threads` replaces `tasks`,
 and `cores` replaces `loops`. Other prose stays as it is, so word it for both clients, or add it to `PROSE`.
 """
@@ -12,7 +12,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-SOURCES = sorted(Path("python/coterie/_cluster").glob("**/*_async.py"))
+SOURCES = sorted(Path("python/coterie").glob("**/*_async.py"))
 
 # Text that is true only for event loops, and its replacement. Each must occur in some source.
 PROSE = {

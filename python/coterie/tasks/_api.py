@@ -10,7 +10,7 @@ import operator
 import sys
 import time
 from collections.abc import Awaitable, Callable, Iterable
-from datetime import timedelta, tzinfo
+from datetime import datetime, timedelta, tzinfo
 from math import inf
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, ParamSpec, Self, TypeVar, cast, overload
 
@@ -24,7 +24,8 @@ from coterie._cluster.recipes.queues.backlog import StoredItem, checked_delay, u
 from coterie._cluster.recipes.queues.queues_sync import producer_of
 from coterie._cluster.recipes.queues.tested import note_enqueued
 from coterie._serialization.settings.named import parse_selection
-from coterie.exceptions import ConfigError, TaskError
+from coterie.exceptions import ConfigError
+from coterie.tasks import _loops as loops, _requests_sync as requests
 from coterie.tasks._cells import may_replace_task, note_task, with_hook
 from coterie.tasks._draining import Drain
 from coterie.tasks._modules import HasStore, running_module
@@ -33,14 +34,14 @@ from coterie.tasks._plans import Plan, plan_for
 from coterie.tasks._running import in_seconds
 from coterie.tasks._schedules import Cron, Scheduler
 from coterie.tasks._simulated import SimulatedJobProcess
+from coterie.tasks._states import JobStatus
 from coterie.tasks._store import (
     DEFAULT_BUDGET,
     Hook,
-    JobStatus,
     JobStore,
     TaskSpec,
 )
-from coterie.tasks._values import decode_result, decoded
+from coterie.tasks._values import decoded
 from coterie.tasks._worker import Options, Worker, log_store, run_worker
 
 P = ParamSpec("P")
@@ -48,13 +49,6 @@ R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
 _Hook = TypeVar("_Hook", bound=Hook)
 _Store = TypeVar("_Store", bound=JobStore)
-
-_NO_RESULT = {
-    "done": "is done, but its result cannot be stored: ",
-    "failed": "has failed: ",
-    "canceled": "was canceled",
-    "unknown": "is unknown: its result has expired or was evicted, its failure was retried or discarded, or the store was full when it ended",
-}
 
 
 class Tasks(HasStore):
@@ -132,6 +126,7 @@ class Tasks(HasStore):
         name: str | None = None,
         time_limit: float | timedelta | None = None,
         tries: int | None = None,
+        retry_delays: Iterable[float | timedelta] | None = None,
         every: float | timedelta | None = None,
         cron: str | None = None,
         timezone: str | tzinfo | None = None,
@@ -148,6 +143,7 @@ class Tasks(HasStore):
         name: str | None = None,
         time_limit: float | timedelta | None = None,
         tries: int | None = None,
+        retry_delays: Iterable[float | timedelta] | None = None,
         every: float | timedelta | None = None,
         cron: str | None = None,
         timezone: str | tzinfo | None = None,
@@ -172,6 +168,8 @@ class Tasks(HasStore):
             limit.
         tries
             How often a job is tried. By default, the number of the `Tasks` object.
+        retry_delays
+            The seconds to wait before each retry; the last number repeats. By default, those of the `Tasks` object.
         every
             The length of a period in seconds. In each period, the workers together enqueue one job without arguments.
             If the previous job is still waiting, it becomes due instead. Periods are counted from 1970 in UTC, and a
@@ -197,6 +195,7 @@ class Tasks(HasStore):
         if function is None:
             limits: dict[str, Any] = {"time_limit": time_limit, "tries": tries, "max_lateness": max_lateness}
             schedule: dict[str, Any] = {"every": every, "cron": cron, "timezone": timezone}
+            limits["retry_delays"] = None if retry_delays is None else tuple(retry_delays)
             return functools.partial(
                 self.task, name=name, priority=priority, rate=rate, per=per, **limits, **schedule
             )
@@ -217,6 +216,8 @@ class Tasks(HasStore):
             function, name, optional_seconds("time_limit", time_limit), optional_seconds("every", every)
         )
         spec.tries = optional_count("tries", tries)
+        if retry_delays is not None:
+            spec.retry_delays = tuple(checked_delay("retry_delays", each) for each in retry_delays) or (0.0,)
         spec.priority = operator.index(priority)
         spec.max_lateness = optional_seconds("max_lateness", max_lateness) or inf
         spec.rate = _checked_rate(name, rate, per)
@@ -407,17 +408,57 @@ class Task(Generic[P, R_co]):
         QuotaError
             If less than an eighth of the store is free.
         """
+        return Job(self._store, self._store.put(*self._new_job(args, kwargs)))
+
+    @overload
+    async def aenqueue(self: Task[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> Job[R]: ...
+    @overload
+    async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Job[R_co]: ...
+    async def aenqueue(self, /, *args: Any, **kwargs: Any) -> Job[Any]:
+        """Do as `enqueue` does, without blocking the event loop. If the call is canceled, the job may have been added.
+
+        Examples
+        --------
+        >>> import asyncio, coterie
+        >>> from coterie.tasks import Tasks
+        >>> async def main(tasks):
+        ...     job = await tasks.task(divmod).aenqueue(7, 2)
+        ...     await tasks.adrain()
+        ...     return await job.aresult()
+        >>> with coterie.connect("memory:") as client:
+        ...     asyncio.run(main(Tasks("numbers", client)))
+        (3, 1)
+        """
+        return Job(self._store, await loops.put(self._store, *self._new_job(args, kwargs)))
+
+    def _new_job(self, args: tuple[object, ...], kwargs: dict[str, object]) -> tuple[bytes, dict[str, Any]]:
+        """Return the value of a job's item, and the options to put it with."""
         spec = self._latest_spec()
         options = {"priority": spec.priority, **self._options}
-        return Job(self._store, self._store.put(spec.encoded(args, kwargs), options))
+        if isinstance(at := options.get("delay"), datetime):
+            options["delay"] = max(at.timestamp() - time.time(), 0.0)
+        return spec.encoded(args, kwargs), options
 
     def options(
-        self, *, priority: int | None = None, delay: float | timedelta | None = None, key: str | None = None
+        self,
+        *,
+        priority: int | None = None,
+        delay: float | timedelta | None = None,
+        at: datetime | None = None,
+        key: str | None = None,
     ) -> Self:
-        """Return a variant of this task whose `enqueue` passes these options to `coterie.client.WorkQueue.put`."""
+        """Return a variant of this task whose `enqueue` passes these options to `coterie.client.WorkQueue.put`.
+
+        Instead of a `delay`, give the time `at` which a job is due, with its time zone. A past time means at once.
+        """
+        if at is not None and delay is not None:
+            raise ConfigError(f"the task {self.name!r} has both delay= and at=: remove one of them")
+        if at is not None and (not isinstance(at, datetime) or at.utcoffset() is None):
+            raise refused("at", at, "a datetime with a time zone; astimezone() adds the local one")
+        due = at if delay is None else checked_delay("delay", delay)
         key = None if key is None else json.dumps([self.name, text("key", key)])
         task: Self = copy.copy(self)
-        given = {"priority": priority, "delay": in_seconds(delay), "key": key}
+        given = {"priority": priority, "delay": due, "key": key}
         task._options = self._options | {name: value for name, value in given.items() if value is not None}
         return task
 
@@ -500,21 +541,12 @@ class Job(Generic[R]):
         TimeoutError
             If the job has not ended within `timeout` seconds.
         """
-        limit = wait_timeout(in_seconds(timeout))
-        end = inf if limit is None else time.monotonic() + limit
-        while True:
-            status, revision, item, encoded, dropped = self._store.read(self.id)
-            if encoded:
-                try:
-                    return cast("R", decode_result(encoded))
-                except ValueError as error:
-                    raise TaskError(f"the job {self.id} is done, but {error}") from error
-            if item is None or status == "failed":
-                raise TaskError(f"the job {self.id} {_NO_RESULT[status]}{item.consumer if item else dropped}")
-            if (left := end - time.monotonic()) <= 0:
-                raise TimeoutError(f"the job {self.id} is still {status} after {limit:g} seconds")
-            with self._store.client.watch(key=item.key, start_revision=revision + 1) as watch:
-                watch.next_batch(None if limit is None else left)
+        context = context_of(self._store.client)
+        return cast("R", requests.wait_for_result(context, self._store, self.id, wait_timeout(timeout)))
+
+    async def aresult(self, timeout: float | timedelta | None = None) -> R:  # noqa: ASYNC109 - as in `result`
+        """Do as `result` does, without blocking the event loop. Canceling the wait leaves the job as it is."""
+        return cast("R", await loops.wait_for_result(self._store, self.id, wait_timeout(timeout)))
 
     def cancel(self) -> bool:
         """Remove the job if it is waiting for its first try or for a retry, and return whether it is canceled.

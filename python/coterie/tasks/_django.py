@@ -44,11 +44,11 @@ from coterie.tasks import _django_holds as holds, _framework as framework
 from coterie.tasks._api import new_store, optional_count, optional_seconds
 from coterie.tasks._draining import Drain
 from coterie.tasks._running import encoded_result, in_seconds, outcome_of, postponement
+from coterie.tasks._states import JobState
 from coterie.tasks._store import (
     DEFAULT_BUDGET,
     Attempt,
     Call,
-    JobState,
     JobStore,
     TaskSpec,
     UnknownTaskError,

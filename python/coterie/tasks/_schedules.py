@@ -14,7 +14,8 @@ from coterie._cluster.client.cores import OUTAGES, Compare, Step
 from coterie._cluster.recipes.queues.backlog import StoredItem
 from coterie._cluster.recipes.queues.queues_sync import producer_of
 from coterie.exceptions import ConfigError, QuotaError
-from coterie.tasks._store import JobStore, TaskSpec, decoded
+from coterie.tasks._store import JobStore, TaskSpec
+from coterie.tasks._values import decoded
 
 _log = logging.getLogger("coterie.tasks")
 # The longest wait between two looks at the clock, in seconds.

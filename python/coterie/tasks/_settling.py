@@ -34,7 +34,8 @@ from coterie.tasks._exceptions import rebuild_exception
 from coterie.tasks._parking import task_of
 from coterie.tasks._running import LOST_WORKER, Outcome, outcome_of
 from coterie.tasks._schedules import is_too_late
-from coterie.tasks._store import Attempt, JobStore, to_json
+from coterie.tasks._store import Attempt, JobStore
+from coterie.tasks._values import to_json
 
 _log = logging.getLogger("coterie.tasks")
 #: The retry interval during an outage, in seconds.
@@ -104,7 +105,7 @@ class Settler:
     ) -> None:
         self._store = store
         self._aborted = aborted
-        self._retry_delay = 0.0 if skips_delays else None
+        self._skips_delays = skips_delays
         self._worker = f"{socket.gethostname()}:{os.getpid()}"
         self.queue = store.worker_queue()
         self.admission = Admission(store, self.queue, self._wait_for_refusal, limits_rates=limits_rates)
@@ -281,7 +282,8 @@ class Settler:
             if _is_final_failure(current, outcome):
                 self._fail(item, current, outcome.reason)
             else:
-                item.give_back(delay=self._retry_delay, reason=outcome.reason)
+                delay = self._store.retry_delay(current.task, current.attempt.number)
+                item.give_back(delay=0.0 if self._skips_delays else delay, reason=outcome.reason)
 
     def _finish(self, item: WorkItem, current: Try, outcome: Outcome) -> None:
         store = self._store

@@ -14,13 +14,11 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
-import json
-import time
 import weakref
 from collections.abc import Callable, Sequence
 from math import inf
 from pathlib import Path
-from typing import Any, Literal, NamedTuple
+from typing import Any, NamedTuple
 
 from coterie._base import simulated
 from coterie._base.former import keep_pickled_paths
@@ -28,7 +26,6 @@ from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.client.cores import Compare, Step, TransactionReply
 from coterie._cluster.client.holds import checked_ttl
 from coterie._cluster.client.keys import prefix_of
-from coterie._cluster.client.rules import NO_RECORDS
 from coterie._cluster.connect.directories import LocalDirectory
 from coterie._cluster.connect.environment import variable
 from coterie._cluster.connect.following import connect_following, test_client
@@ -39,10 +36,11 @@ from coterie._cluster.recipes.queues.backlog import Layout, StoredItem, unchange
 from coterie._cluster.recipes.queues.producers_sync import Producer
 from coterie._cluster.recipes.queues.queues_sync import producer_of
 from coterie._cluster.recipes.queues.tested import note_enqueued
-from coterie.exceptions import CompactedError, ConfigError, QuotaError, RequestError, StoppedError
-from coterie.tasks._values import decoded as decoded, encode_job, to_json as to_json  # noqa: PLC0414 - for the worker
+from coterie.exceptions import ConfigError, QuotaError, StoppedError
+from coterie.tasks import _requests_sync as requests
+from coterie.tasks._states import JobState
+from coterie.tasks._values import encode_job
 
-JobStatus = Literal["waiting", "running", "done", "failed", "canceled", "unknown"]
 Hook = Callable[[], object]
 
 #: The client of `coterie worker`, used by every `Tasks` object that has no client of its own.
@@ -54,12 +52,6 @@ _producers = weakref.WeakKeyDictionary["JobStore", tuple[Client, Producer]]()
 DEFAULT_BUDGET = "256 MiB"
 _DEFAULT_TRIES: int = inspect.signature(Client.queue).parameters["tries"].default
 _EXPIRING = "result", "dropped", "canceled", "history"
-# The part of the reserve that even a short queue leaves free.
-_LAST_RESERVE = 1 / 8
-# The free space is measured again after a process has written this fraction of it, or at least some bytes in some time.
-_MEASURE_SHARE = 1 / 64
-_MEASURE_BYTES = 32_768
-_MEASURE_INTERVAL = 1.0
 # How many keys an eviction reads at once.
 _PAGE = 128
 
@@ -88,6 +80,8 @@ class TaskSpec:
     # The last arguments that the function was found to take: their number, and the names of those by keyword.
     _accepted: tuple[int, tuple[str, ...]] | None = None
     priority = 0
+    #: The seconds before each retry. If there are none, those of the queue apply.
+    retry_delays: tuple[float, ...] = ()
     #: At most this many jobs start in this many seconds.
     rate: tuple[int, float] | None = None
     #: Seconds after the start of its period, from which on a periodic job no longer starts.
@@ -147,19 +141,6 @@ class Call:
         self.value: object = None
         #: Whether the job's result keeps its types.
         self.keeps_types = False
-
-
-class JobState(NamedTuple):
-    """A job as of one revision."""
-
-    status: JobStatus
-    revision: int
-    #: The job's item in the work queue, if the job is waiting, running or failed.
-    item: StoredItem | None = None
-    #: The result of a job that is done, encoded.
-    result: bytes = b""
-    #: Why a job that is done has no result.
-    dropped: str = ""
 
 
 class _Space(Budget):
@@ -244,6 +225,11 @@ class JobStore:
         """The queue of the jobs."""
         return self.client.queue(self._name, **self._settings)
 
+    @property
+    def space(self) -> _Space:
+        """What this process knows of the free space."""
+        return self._spaces.get()
+
     def worker_queue(self) -> WorkQueue:
         """Return the queue with enough tries for every task. The worker applies each task's own number."""
         settings: dict[str, Any] = {**self._settings, "tries": self._most_tries()}
@@ -255,6 +241,11 @@ class JobStore:
     def has_task(self, name: str) -> bool:
         """Return whether this process can run the jobs of a task."""
         return name in self.tasks
+
+    def retry_delay(self, task: str, number: int) -> float | None:
+        """Return a task's own delay after its try with this number has failed, if it has one."""
+        delays = self.tasks[task].retry_delays if task in self.tasks else ()
+        return delays[min(number, len(delays)) - 1] if delays else None
 
     def prepare(self, attempt: Attempt, job: dict[str, Any]) -> Call:  # noqa: ARG002 - Django's store needs it
         """Return the call for a decoded queue item, or raise `UnknownTaskError`."""
@@ -297,12 +288,13 @@ class JobStore:
         note_enqueued(item.key)
 
     def _producer_for(self, value: bytes) -> Producer:
-        producer = self._producer()
+        producer = self.producer()
         producer.check_usable()
         self.reserve(2 * size_of(self.home, value))  # a worker writes the item again when it takes it
         return producer
 
-    def _producer(self) -> Producer:
+    def producer(self) -> Producer:
+        """Return the part of the queue that adds items."""
         if simulated.current.process is not None:
             return producer_of(self.queue)
         client = self.client
@@ -317,7 +309,7 @@ class JobStore:
             self.forward("rewrite_new", item)
             return
         is_new: Compare = "version", "==", item.key, False, 1
-        self._producer().add([is_new], [("put", item.key, item.record())])
+        self.producer().add([is_new], [("put", item.key, item.record())])
 
     def make_due(self, item: StoredItem) -> None:
         """End the delay of a waiting job, unless the job has changed."""
@@ -339,31 +331,8 @@ class JobStore:
                 return True
 
     def read(self, job: str) -> JobState:
-        """Return the state of a job. It sends only reads, which add nothing to the members' log."""
-        while True:
-            with contextlib.suppress(CompactedError):
-                state = self._read(job)
-                break
-        if state.status == "failed":
-            simulated.note_read_failure(job)
-        return state
-
-    def _read(self, job: str) -> JobState:
-        kv = self.client.kv
-        results = kv.range(key := self.key("result", job), limit=1)
-        revision = results.revision
-        if results and results[0].key == key.encode():
-            return JobState("done", revision, result=results[0].value)
-        if live := kv.entry(self.key("live/item", job), revision=revision):
-            item = StoredItem.of(live)
-            is_running = item.consumer and self.keys.consumer(item.consumer) in kv
-            return JobState("running" if is_running else "waiting", revision, item)
-        if dropped := kv.entry(self.key("dropped", job), revision=revision):
-            return JobState("done", revision, dropped=dropped.value.decode())
-        if failed := kv.entry(self.key("failed", job), revision=revision):
-            return JobState("failed", revision, StoredItem.of(failed))
-        canceled = kv.entry(self.key("canceled", job), revision=revision)
-        return JobState("canceled" if canceled else "unknown", revision)
+        """Return the state of a job."""
+        return requests.read_job(context_of(self.client), self, job)
 
     def keep(self, part: str, job: str, value: bytes) -> None:
         """Store a key for `result_ttl`, within the budget. Raise `RequestError` if there is no room for it."""
@@ -379,7 +348,7 @@ class JobStore:
 
     def _make_room(self, size: int) -> None:
         self.reserve(size)
-        space = self._spaces.get()
+        space = self.space
         if size > space.limit:
             raise QuotaError(f"it has {size:,} bytes, and all results may use {space.limit:,.0f}")
         if space.spend(size):
@@ -387,33 +356,7 @@ class JobStore:
 
     def reserve(self, size: int) -> None:
         """Count bytes that are about to be written. Raise `QuotaError` if the store is nearly full."""
-        space = self._spaces.get()
-        space.written += size
-        is_stale = space.written > _MEASURE_BYTES and time.monotonic() > space.measured + _MEASURE_INTERVAL
-        if is_stale or space.written > (space.free - self.reserved_share * space.quota) * _MEASURE_SHARE:
-            self._measure(space)
-        if not self._has_room(size, space):
-            raise QuotaError(
-                f"the store is nearly full, with {max(space.free, 0):,.0f} of {space.quota:,.0f} bytes free: "
-                "let workers finish the waiting jobs, discard failed ones, raise the members' quota, or lower reserve="
-            )
-
-    def _has_room(self, size: int, space: _Space) -> bool:
-        reserved = self.reserved_share * space.quota
-        if not reserved or size <= space.free - reserved:
-            return True
-        # If other data has filled the store, a queue may go on while its own keys take less than is left.
-        return size * (self.client.kv.count(self.home) + 1) <= space.free - reserved * _LAST_RESERVE
-
-    def _measure(self, space: _Space) -> None:
-        context = context_of(self.client)
-        try:
-            space.quota = json.loads(context.core.report(NO_RECORDS, context.timeout))["quota"]
-            space.free = space.quota - context.status(context.timeout).bytes
-        except RequestError:  # other backends do not report their quota
-            space.free = inf
-        space.measured = time.monotonic()
-        space.written = 0
+        requests.reserve(context_of(self.client), self, self.space, size)
 
     def _evict(self, size: int) -> None:
         """Delete the oldest expiring keys, until a quarter of the budget is free and `size` bytes fit."""
@@ -424,7 +367,7 @@ class JobStore:
             while page := kv.range(self.key(part, ""), start=start, limit=_PAGE):
                 stored += [(each.mod_revision, size_of(each.key, each.value), each.key) for each in page]
                 start = page[-1].key + b"\0"
-        room = self._spaces.get().kept(size)
+        room = self.space.kept(size)
         evicted = []
         for _, used, key in sorted(stored, reverse=True):
             room -= used

@@ -29,7 +29,7 @@ class Producer:
         self._context = context
         self._kv = context.kv
         self._keys = keys
-        self._siblings = siblings
+        self.siblings = siblings
 
     def check_usable(self) -> None:
         """Raise the exception that `put` would raise for any item."""
@@ -59,7 +59,7 @@ class Producer:
             conditions, steps, [], self._context.timeout
         )
         if succeeded:
-            announce(self._siblings, revision)
+            announce(self.siblings, revision)
         return succeeded
 
     async def _is_waiting(self, item: StoredItem) -> bool:

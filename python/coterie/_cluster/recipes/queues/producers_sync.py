@@ -30,7 +30,7 @@ class Producer:
         self._context = context
         self._kv = context.kv
         self._keys = keys
-        self._siblings = siblings
+        self.siblings = siblings
 
     def check_usable(self) -> None:
         """Raise the exception that `put` would raise for any item."""
@@ -58,7 +58,7 @@ class Producer:
         """Run a transaction that adds an item, and return whether its conditions held."""
         succeeded, _, revision = self._context.core.transaction(conditions, steps, [], self._context.timeout)
         if succeeded:
-            announce(self._siblings, revision)
+            announce(self.siblings, revision)
         return succeeded
 
     def _is_waiting(self, item: StoredItem) -> bool:
