@@ -70,6 +70,16 @@ def test_a_user_does_what_the_rules_allow(ann: Client) -> None:
     assert ann.status().revision > 1
 
 
+@pytest.mark.slow
+def test_a_rate_limit_needs_the_rights_to_read_and_write_its_keys(admin: Client, ann: Client) -> None:
+    limit = ann.rate_limit("logins", 2, per=60)
+    for right in ("write", "read"):
+        with pytest.raises(coterie.AuthError, match=f'{right} "coterie/rate_limits/logins/'):
+            limit.try_acquire()
+        admin.roles.grant("ann", **{right: "coterie/rate_limits/logins/"})
+    assert limit.try_acquire().remaining == 1
+
+
 DENIED: dict[str, Callable[[Client], Any]] = {
     'write "bob/1"': lambda ann: ann.kv.put("bob/1", "x"),
     'write "news/1"': lambda ann: ann.kv.delete("news/1"),

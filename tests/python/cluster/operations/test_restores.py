@@ -194,6 +194,24 @@ def test_a_restore_keeps_deadlines_and_says_what_it_leaves_out(
 
 
 @pytest.mark.slow
+def test_a_rate_limit_is_restored_from_an_archive_and_audited_when_it_passes(tmp_path: Path) -> None:
+    options = {"data_dir": tmp_path / "a", "audit": tmp_path / "audit", "secret": SECRET, "timeout": 60}
+    (tmp_path / "secret").write_bytes(SECRET)
+    with coterie.Member("a", listen="127.0.0.1:0", **options) as member:
+        limit = member.rate_limit("logins", 5, per=3600)
+        assert limit.try_acquire("copied", 2)
+        with archiving(member, tmp_path):
+            assert limit.try_acquire("changed", 3)
+            assert not limit.try_acquire("changed", 3)
+    assert (tmp_path / "audit").read_text().count("coterie/rate_limits/logins/") == 2
+    with restored(tmp_path / "archive", tmp_path / "new") as member:
+        limit = member.rate_limit("logins", 5, per=3600)
+        decisions = [limit.try_acquire(key, 4) for key in ("copied", "changed")]
+    assert [decision.remaining for decision in decisions] == [3, 2]
+    assert all(3400 < decision.retry_after <= 3600.01 for decision in decisions)
+
+
+@pytest.mark.slow
 def test_an_archive_of_an_earlier_release_gets_the_expiring_keys_when_it_is_continued(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
