@@ -21,6 +21,8 @@
 //! assert_eq!(unsafe { start.cast::<i64>().read_unaligned() }, 332_833_500);
 //! ```
 //!
+//! A reduction along rows is a step of the loop that reads its result, unless many passes would repeat it.
+//!
 //! # Terms
 //!
 //! - A *box* is a range of indices along each axis.

@@ -9,6 +9,8 @@
 //! than a slice, the items queued behind it are taken back and given to another worker. If a job keeps its chunks
 //! together, each chunk is handed over and taken back only as a whole.
 //!
+//! A measurement by the pool, instead of the workers, would include the wait for a CPU and the loading of classes.
+//!
 //! The driver reports claims, results and worker deaths to the scheduler, and implements [`Lanes`]. The
 //! scheduler returns an [`ItemVerdict`] for each item that fails because its worker died or was killed.
 #![forbid(unsafe_code)]

@@ -70,7 +70,8 @@ class Pool(multiprocessing.pool.Pool):
         How many times an item is retried after the worker that ran it died.
     task_timeout : float or timedelta, optional
         Seconds that an item may run. After that its worker is killed and replaced, and the item fails with
-        `TaskTimeoutError`. Not available for threads.
+        `TaskTimeoutError`. A worker that is frozen and starts no item for that long is replaced, and its items run on
+        another. Not available for threads.
     seed : int, optional
         Seed of the workers' random numbers. Before each item, Python's `random` and NumPy's global generator are seeded
         from this value, the sequence number of the call on the pool, and the item's index. So the same program gets the
@@ -149,12 +150,17 @@ class Pool(multiprocessing.pool.Pool):
     that the initializer assigns belong to this pool, but a module's object that it modifies is shared with other
     pools. A worker keeps the globals of at most 8 pools.
 
+    **Windows.** Workers can only be spawned, and `terminate` kills them at once. The standard library's limit of 61
+    workers does not apply. Each call copies a large array unless you `share` it. Once shared memory has been used, it
+    counts toward the system's commit limit (RAM plus page file) until the pool ends.
+
     **Differences from multiprocessing.**
 
     - When an item fails, the other items of its chunk still run, and iterators yield their results.
     - Each result is pickled when its item ends, so it has its own copy of a mutable object that several refer to.
       For a large object that is far slower, and the pool logs a warning: see `whole_chunks`.
     - An ``np.memmap`` or a view of it arrives read-only, and maps the same file. Parts below 32 KiB are copied.
+      So is a map in mode ``"c"`` or of a deleted file, and one that a task returns or that goes to a cluster.
     - A call may overtake the items that an `imap` has not read yet, and calls whose arguments wait for memory.
     - A forked worker that replaces another is a copy of the program as it was when the pool started.
     - Workers inherit ``np.random.set_state`` only if ``np.random.seed`` was called before.

@@ -2,6 +2,10 @@
 
 The encoder follows pickle's protocol, but asks about each class and each constant only once in a batch. Whatever it
 cannot send, or whenever a rule raises an exception, is left to pickle: see `functions.Dumper`.
+
+Each item is still a message of its own, so any worker can take it. A large part that the items share, such as a
+class that is pickled with its code, is sent separately: once for all items of a map, and once for each batch of
+results.
 """
 
 from __future__ import annotations

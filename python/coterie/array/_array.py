@@ -287,6 +287,15 @@ class Array(BaseArray):
     def explain(self) -> str:
         """Describe how the array would be computed: each pass over the elements, and the memory that this takes.
 
+        Notes
+        -----
+        A reduction along the last axis needs no pass of its own if it is broadcast back to its rows, as in a
+        softmax. The rows must be contiguous and have at most 65,536 elements, and neither a slice nor a file's
+        chunks may divide them.
+
+        A line that says ``keeps`` counts the chunks that wait for a later task or pass, as after a ``rechunk``.
+        They take more memory if there is room, and otherwise go to a temporary file.
+
         Examples
         --------
         >>> print(da.ones((1000, 1000), chunks=100).sum().explain())

@@ -81,6 +81,10 @@ def read_text(
     one request for each file that you name. A file that `blocksize` splits takes one more then, and one in each
     computation, to look up its version.
 
+    Listing and reading are retried five times after a timeout, a broken connection, or status 408, 429, 500, 502, 503 or
+    504, with at most 8 seconds of pauses in all. They are retried twice if there is no connection, as with a wrong port,
+    and never after another failure, such as status 403 or 404, or an unknown host.
+
     Retries wait as long as the server's ``Retry-After`` header asks, up to 8 seconds in all. The S3 client's own
     retries come first, and ignore that header; set their number in `storage_options`. Coterie adds its own only if
     the header is present, or if that client has made none. With other file systems, only listing and opening are

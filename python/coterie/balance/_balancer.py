@@ -287,6 +287,12 @@ class Balancer(_coterie.Balancer, Generic[Backend]):
         The clock that times leases: returns seconds as a float, and never goes backwards. The machine's
         monotonic clock by default.
 
+    Notes
+    -----
+    In a subclass, a lease counts as one request, whatever your methods do. Its outcome counts when you pass it to
+    ``super().done``, at once or later. A lease whose outcome is unknown reaches your `done` with ``ok=True``. One
+    that outlives its `timeout` does not call `done`. The constructor does not call `add`.
+
     Examples
     --------
     >>> from coterie.balance import Balancer, RoundRobin

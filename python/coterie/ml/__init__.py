@@ -14,6 +14,23 @@ Without `memory_limit`, `fit` keeps the rows if they take at most half of the fr
 container's limit. `StandardScaler` never keeps them. For a Dask data frame, `fit` and `score` first count the rows
 and load string labels separately, and computing the result of `predict` or `transform` loads the frame.
 
+Notes
+-----
+- With data that is not Coterie's, and neither option, scikit-learn's
+  own `fit` handles unsupported arguments in memory. A parameter that a later
+  scikit-learn adds must keep its default.
+- Rows, labels and weights from Dask, xarray or Zarr are computed together.
+- ``float32`` rows give ``float32`` coefficients, unless large offsets need more digits. Masked elements count as
+  NaN.
+- `fit` reads whole chunks. Labels that are another column of the same file are read together with the data. Rows
+  that `train_test_split` has shuffled are read in file order.
+- A lazy result uses the model as it was when you called the method. After ``set_output(transform="pandas")``,
+  `transform` loads all rows into a data frame.
+- `score` accepts the same data as `fit` and reads it once, using the model's `engine` or `memory_limit`.
+- `engine` is a cluster's address or a :class:`coterie.Pool`. A pool is not pickled with the model.
+- On a cluster, the coefficients are bit-for-bit the same as on one machine if all machines have the same kind of
+  CPU.
+
 Examples
 --------
 >>> import coterie.array as da

@@ -14,10 +14,37 @@ class or function                    what it shows
 :class:`Coordinator`                 messages of :func:`coterie.two_phase_commit` and similar functions
 ===================================  ==========================================================================
 
-The classes are plain objects, and a protocol core in Rust decides each step. The manual's page "Protocols for
-teaching" lists their guarantees. Each core is tested in simulations with the faults that it tolerates. Paxos, Raft and the election tolerate
+The classes are plain objects, and a protocol core in Rust decides each step. The manual's page "Classic
+protocols" lists their guarantees. Each core is tested in simulations with the faults that it tolerates. Paxos, Raft and the election tolerate
 crashes of a minority, and lost, duplicated and late messages. The ledger also tolerates lies. Gossip and two-phase
 commit stay correct in a network partition. For data that must survive this process, see :func:`coterie.connect`.
+
+Notes
+-----
+Each call reads the objects' attributes, lets the core decide, and delivers the outcome through their public
+methods, which a subclass may override. What a node has promised or logged is kept beside the node, and not among
+its attributes, because programs print and serialize those. A group copies the list that it is given, because
+programs go on to shuffle and shorten theirs.
+
+If you have written such classes yourself, as an exercise, these members may not behave as yours did:
+
+- ``Node.requests`` and ``Node.votes`` are lists that also serve as counters. After ``run()``, ``votes`` has the
+  node's own vote, and then those of all nodes.
+- ``Node.process_request`` gets the request, unless your version takes no argument. The system returns its answer.
+- In ``Node.receive_data``, the newer value wins. The weight in ``Node.receive_weight`` is the sender's, and starts
+  an election.
+- To change a ``DistributedSystem``, change its ``nodes``, ``backups`` or ``primary``, and not the list that you
+  passed.
+- ``DistributedSystem.select_node`` is round robin, unless you pass a ``policy`` or override it.
+- ``DistributedSystem.set_backup`` writes ``data``, too. Only the system's methods replicate, not the primary's.
+- ``Participant`` has one method, ``receive``. Override that one, instead of adding ``prepare``, ``commit`` and
+  ``abort``.
+- ``Paxos.nodes``, ``Raft.nodes`` and ``Raft.log`` are read-only. Use ``crash``, ``restart`` and ``append``.
+- ``Raft.current_term`` and ``Raft.voted_for`` are the read-only results of real elections.
+- ``ConsistentHash.nodes`` and ``Balancer.backends`` are copies. Use ``add_node`` and ``remove_node``, or ``add``
+  and ``remove``.
+- Copies and pickles work, except for a ``Raft``, a ``RaftLeader``, a ``RaftFollower`` and a ``Ledger``. A copy of
+  an object of your own class lacks what it has promised or logged.
 
 Examples
 --------

@@ -30,7 +30,8 @@ struct Point {
     owner: u32,
 }
 
-/// All points of a circle, sorted by hash and indexed by the hash's top bits.
+/// All points of a circle, sorted by hash and indexed by the hash's top bits. Hashes are uniform, so that index leads to
+/// within one or two points of the answer, and a lookup needs no binary search.
 ///
 /// Hashes are uniformly distributed, so a lookup reads one entry of the index, and on average one or two points.
 #[derive(Clone, Debug, Default)]

@@ -2,6 +2,8 @@
 
 The compiled module calls `notice` before the child's main thread runs other Python code. A child of another thread has
 no main thread, so clients call `notice` at each request, too.
+
+In uWSGI's master, such a fork also waits until Coterie's threads are idle, because nothing resets the child's GIL.
 """
 
 from __future__ import annotations

@@ -164,6 +164,13 @@ class _Members(Members):
 def embed(name: str, *, data_dir: str | os.PathLike[str], **options: Any) -> Client:
     """Like `coterie.embed`, but return an asyncio client. Call it at import time, before the event loop runs.
 
+    Notes
+    -----
+    ``async with client`` reopens a closed client, as it does one from `connect`. The client's `kv`, locks, queues,
+    cached functions, shared objects and counters then work again, and balancers follow the services that you have
+    not closed. You must create its leases, watches, mirrors, services and barriers again, and register your
+    addresses again. A ``memory:`` store is empty after reopening, unless another client has kept it open.
+
     Examples
     --------
     >>> import asyncio, socket, tempfile

@@ -2,6 +2,10 @@
 
 Such a chain has an optional transposition, a byte order, at most one compressor, and an optional checksum. A decoder
 never allocates much more than one chunk, whatever size the stored bytes claim.
+
+zarr-python's event loop and copies hold the GIL, and can cost more than decoding. So the engine's threads decode
+these chunks with numcodecs. zarr-python remains the reference: it gets every other layout and each chunk that fails
+to decode.
 """
 
 from __future__ import annotations

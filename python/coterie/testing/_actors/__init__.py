@@ -10,6 +10,9 @@ Terms
 - A *rival* of a thread is another thread that could run instead.
 - A *twin* is a simulated process's own copy of a client, a lock or a queue that was opened outside of that process.
 - A *bystander* is a real thread or an asyncio task from before the test.
+
+A seed chooses the steps at which faults occur, and a saved failure replays only while their numbers stay the same.
+That is why parts are numbered separately.
 """
 
 # A module imports only from the rows below its own.

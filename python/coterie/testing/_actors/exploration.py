@@ -1,4 +1,9 @@
-"""Chooses the faults of the systematic search: each kind at each effect of a run without faults, then combinations."""
+"""Chooses the faults of the systematic search: each kind at each effect of a run without faults, then combinations.
+
+Python does not report accesses to objects, so the search guesses from a statement's source and variables whether it
+uses an object that actors share. A wrong guess wastes a run, or leaves that statement to the random runs. It cannot
+cause a false alarm.
+"""
 
 from __future__ import annotations
 
