@@ -78,8 +78,8 @@ HEADLINES = [
     ("20 array programs in memory", "fused programs", "the fastest of JAX, Dask and NumPy", ""),
     ("21 xarray workflows on Zarr files", "Zarr", "Dask with flox", ""),
     ("counting words in files, a chain that runs in compiled code", "bags", "dask.bag", "word count"),
-    ("a backlog of jobs on 1 member, `--concurrency 8`", "tasks", "dramatiq", "backlog, in eight processes"),
-    ("jobs that wait, on 1 member, `--concurrency 500 --processes 1`", "tasks", "dramatiq", "500 jobs"),
+    ("a backlog of jobs on 1 member, `--concurrency 8`", "tasks", "huey", "backlog, in eight processes"),
+    ("jobs that wait, on 1 member, `--concurrency 500 --processes 1`", "tasks", "huey", "500 jobs"),
     ("durable writes on 3 members, 256 in flight", "members", "etcd", "put, 256 in flight"),
     ("8 clients contend for a lock on 3 members", "members", "etcd", "one lock"),
     ("16 consumers of a queue on 1 member", "recipes", "Redis stream", "16 consumers, jobs of 0 ms, one"),
@@ -91,6 +91,8 @@ HEADLINES = [
 SPREAD = 1.2
 # An abridged table shows each speedup below this.
 LOSS = 0.95
+# If it has more such losses than this, it shows their number instead.
+LOSSES_MAX = 10
 
 Tables = Mapping[str, Sequence[Figure]]
 
@@ -147,12 +149,19 @@ def markdown(rows: Sequence[Sequence[str]]) -> str:
     return "\n".join([header, "|---" * len(rows[0]) + "|", *lines])
 
 
+def count_losses(figures: Sequence[Figure]) -> int:
+    """Return in how many workloads Coterie is clearly slower."""
+    return sum(figure.speedup < LOSS for figure in figures)
+
+
 def extremes(figures: Sequence[Figure]) -> list[Figure]:
-    """Return the figures with the two lowest and the two highest speedups, the most memory, and every loss."""
+    """Return the figures with the two lowest and the two highest speedups, the most memory, and the losses if few."""
     ranked = sorted(figures, key=lambda figure: figure.speedup)
     outermost = ranked[:2] + ranked[-2:]
     outermost += sorted((each for each in figures if each.memory), key=lambda each: each.memory)[-1:]
-    return [figure for figure in figures if figure in outermost or figure.speedup < LOSS]
+    if count_losses(figures) <= LOSSES_MAX:
+        outermost += [figure for figure in figures if figure.speedup < LOSS]
+    return [figure for figure in figures if figure in outermost]
 
 
 def is_level(figure: Figure) -> bool:
@@ -191,6 +200,8 @@ def table(figures: Sequence[Figure], *, is_abridged: bool = False) -> str:
         rows.append([workload, quantity(median(compared[0].ours), compared[0].unit), speedups])
     if has_one_peer and len(figures) > 1:
         title = f"*geometric mean of all {len(figures)}*" if is_abridged else "*geometric mean*"
+        if is_abridged and (losses := count_losses(figures)) > LOSSES_MAX:
+            title += f", with {losses} losses"
         rows.append([title, "", speedup(geometric_mean(each.speedup for each in figures))])
     return markdown(rows)
 

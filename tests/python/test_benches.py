@@ -75,6 +75,14 @@ def test_an_abridged_table_keeps_the_extremes_every_loss_and_the_mean_of_all() -
     assert mean == "| *geometric mean of all 8* |  | 2.2 |"
 
 
+def test_an_abridged_table_counts_its_losses_if_they_are_many() -> None:
+    speedups = [each / 20 for each in range(1, 12)] + [2, 3, 4]
+    figures = [publish.Figure(f"at {each}", "peer", "/s", [1], [each]) for each in speedups]
+    *rows, mean = publish.table(figures, is_abridged=True).splitlines()[2:]
+    assert [row.split()[2] for row in rows] == ["0.05", "0.1", "3", "4"]
+    assert mean.startswith("| *geometric mean of all 14*, with 11 losses |")
+
+
 def test_a_run_of_one_table_changes_only_that_table(tmp_path: Path) -> None:
     (tmp_path / "docs/pictures").mkdir(parents=True)
     for page in ["README.md", "docs/benchmarks.md"]:
