@@ -60,8 +60,8 @@ For all parts
 #   _cluster  _pool  check  sim
 #   _serialization                                                what a worker has of the program, and what it is sent
 #   balance
-#   ring
-#   _base  raft                                                   `_base`: sizes, types, addresses, durable writes
+#   raft  ring
+#   _base                                                         `_base`: sizes, types, addresses, durable writes
 #   _coterie  exceptions  protocol                                `_coterie`: the compiled module, see `src/bindings`
 #
 # A function may import from a higher row, as a pool with `engine=` imports `_distributed.pool_backend`.

@@ -86,3 +86,7 @@ class AsyncCoterieStorage(
         url = uri.removeprefix("async+").removeprefix("coterie+")
         super().__init__(client_async.connect(url, **options), key_prefix)
         limits.aio.storage.Storage.__init__(self, uri, wrap_exceptions)
+
+
+def __dir__() -> list[str]:
+    return __all__

@@ -75,3 +75,6 @@ class RateStorage:
     async def _look(self, key: str) -> RateDecision:
         # The state records when its units stop counting, so the period does not matter here.
         return await self._decide(key, Rate(_UNLIMITED, 1), 0)
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} of {self.storage!r}>"
