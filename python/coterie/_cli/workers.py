@@ -14,19 +14,20 @@ from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.client.holders import Label
 from coterie._cluster.recipes.queues.survey import QueueSurvey
 from coterie.tasks._api import call_of
+from coterie.tasks._parking import read_paused_tasks
 from coterie.tasks._store import JobStore
 
 _HELP = """
-Prints for each queue how long its oldest due job has waited, and then its workers with their running jobs.
+Prints for each queue how long its oldest due job has waited, its paused tasks, and its workers with their jobs.
 
-A job is due when it is enqueued, or when its delay ends. Its age compares this machine's clock with that of the
-program that enqueued it. A worker that has died is listed until its ttl ends.
+A job is due when it is enqueued, or when its delay ends, even if a pause or a rate limit holds it back. Its age
+compares this machine's clock with that of the program that enqueued it. A dead worker is listed until its ttl ends.
 
 Release 0.9.0 and earlier store neither the host of a worker nor the time of a job. So such a worker has only an
 id, and the age is unknown while such a job is due.
 
-With --json, each queue is one line with the fields queue, oldest_due_seconds and workers. A worker has id, host,
-pid, since (seconds since 1970) and jobs, and a job has id, task and try. What is unknown is null.
+With --json, each queue is one line with the fields queue, oldest_due_seconds, paused and workers. A worker has id,
+host, pid, since (seconds since 1970) and jobs, and a job has id, task and try. What is unknown is null.
 """
 
 #: A queue or a worker as --json prints it.
@@ -63,7 +64,8 @@ def _read_queue(store: JobStore) -> _Row:
         ]
         process = dict.fromkeys(Label._fields) if label is None else label._asdict()
         workers.append({"id": id, **process, "jobs": jobs})
-    return {"queue": store.name, "oldest_due_seconds": age, "workers": workers}
+    paused, _ = read_paused_tasks(store)
+    return {"queue": store.name, "oldest_due_seconds": age, "paused": sorted(paused), "workers": workers}
 
 
 def _print_queue(queue: _Row) -> None:
@@ -72,6 +74,8 @@ def _print_queue(queue: _Row) -> None:
     else:
         waiting = f"the oldest due job has waited {timedelta(seconds=round(age))}" if age else "no job is due"
     _print(f"{queue['queue']}: {counted(len(queue['workers']), 'worker')}; {waiting}")
+    for task in queue["paused"]:
+        _print(f"  the task {task} is paused")
     for worker in queue["workers"]:
         _print(f"  {_describe(worker)}: {counted(len(worker['jobs']), 'running job')}")
         for job in worker["jobs"]:

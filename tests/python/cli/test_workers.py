@@ -7,10 +7,24 @@ import sys
 
 import pytest
 
+import coterie
 from coterie.__main__ import main
+from coterie.tasks import Tasks
 from coterie.tasks._store import worker_client
 from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
 from support.waiting import TIMEOUT, eventually
+
+
+@pytest.mark.slow
+def test_paused_tasks_are_listed(shop, monkeypatch, capsys):
+    monkeypatch.syspath_prepend(shop.directory)
+    shop.write('tasks.task(abs, name="mail/ann")')
+    with coterie.connect(shop.member.url) as client:
+        Tasks("shop", client).task(abs, name="mail/ann").pause()
+    assert main(["workers", "shop", "--url", shop.member.url]) == 0
+    del sys.modules["shop"]
+    worker_client.clear()
+    assert capsys.readouterr().out == "shop: 0 workers; no job is due\n  the task mail/ann is paused\n"
 
 
 @pytest.mark.slow
