@@ -11,7 +11,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from coterie._cluster.client.arguments import refused, text
 from coterie._cluster.client.cores import OUTAGES, Compare, Step
-from coterie._cluster.recipes.queues.backlog import StoredItem
+from coterie._cluster.recipes.queues.backlog import PARKED, StoredItem
 from coterie._cluster.recipes.queues.queues_sync import producer_of
 from coterie.exceptions import ConfigError, QuotaError
 from coterie.tasks._store import JobStore, TaskSpec
@@ -149,7 +149,7 @@ class Scheduler:
             return False
         for item in earlier:
             _log.info("%s gets no new job, because %s has not ended", task.name, item.name.decode())
-            if item.due and not item.consumer:
+            if item.due not in (0, PARKED) and not item.consumer:
                 store.make_due(item)  # or a delay that a wrong clock has set would stop the schedule
         return True
 

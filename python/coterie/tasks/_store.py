@@ -309,11 +309,11 @@ class JobStore:
             self.forward("rewrite_new", item)
             return
         is_new: Compare = "version", "==", item.key, False, 1
-        self.producer().add([is_new], [("put", item.key, item.record())])
+        self.producer().add([is_new], self.keys.addition(item))
 
     def make_due(self, item: StoredItem) -> None:
         """End the delay of a waiting job, unless the job has changed."""
-        producer_of(self.queue).add([unchanged(item)], [("put", item.key, item._replace(due=0.0).record())])
+        producer_of(self.queue).add([unchanged(item)], self.keys.addition(item._replace(due=0.0)))
 
     def cancel(self, job: str) -> bool:
         """Remove a job if it is waiting, and return whether it is canceled."""

@@ -104,6 +104,15 @@ def test_a_clock_that_is_a_year_ahead_does_not_stop_the_schedule(tasks, look, ca
     assert "the clock of some worker is wrong" in caplog.text
 
 
+def test_a_new_period_leaves_the_job_of_a_paused_task_parked(tasks, look):
+    task = tasks.task(every=60)(lambda: None)
+    look(6000, keep=True)
+    task.pause()
+    parked = [*tasks.client.kv.range(tasks._store.keys.items)]
+    assert look(6060, keep=True) == 1
+    assert [*tasks.client.kv.range(tasks._store.keys.items)] == parked
+
+
 def test_workers_whose_clocks_disagree_do_not_enqueue_in_turns(tasks, look):
     tasks.task(every=60)(lambda: None)
     workers = {0: Scheduler(tasks._store), YEAR: Scheduler(tasks._store)}
