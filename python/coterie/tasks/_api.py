@@ -15,6 +15,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, ParamSpec, Self, TypeVar, cast, overload
 
 from coterie._base import simulated
+from coterie._base.durations import in_seconds
 from coterie._cluster.client.arguments import refused, seconds, text, wait_timeout, whole_number
 from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.client.holds import checked_ttl
@@ -31,7 +32,6 @@ from coterie.tasks._draining import Drain
 from coterie.tasks._modules import HasStore, running_module
 from coterie.tasks._parking import Line
 from coterie.tasks._plans import Plan, plan_for
-from coterie.tasks._running import in_seconds
 from coterie.tasks._schedules import Cron, Scheduler
 from coterie.tasks._simulated import SimulatedJobProcess
 from coterie.tasks._states import JobStatus
@@ -195,7 +195,7 @@ class Tasks(HasStore):
         if function is None:
             limits: dict[str, Any] = {"time_limit": time_limit, "tries": tries, "max_lateness": max_lateness}
             schedule: dict[str, Any] = {"every": every, "cron": cron, "timezone": timezone}
-            limits["retry_delays"] = None if retry_delays is None else tuple(retry_delays)
+            limits["retry_delays"] = None if retry_delays is None else _checked_delays(retry_delays)
             return functools.partial(
                 self.task, name=name, priority=priority, rate=rate, per=per, **limits, **schedule
             )
@@ -217,7 +217,7 @@ class Tasks(HasStore):
         )
         spec.tries = optional_count("tries", tries)
         if retry_delays is not None:
-            spec.retry_delays = tuple(checked_delay("retry_delays", each) for each in retry_delays) or (0.0,)
+            spec.retry_delays = _checked_delays(retry_delays)
         spec.priority = operator.index(priority)
         spec.max_lateness = optional_seconds("max_lateness", max_lateness) or inf
         spec.rate = _checked_rate(name, rate, per)
@@ -654,6 +654,12 @@ def new_store(
     return store
 
 
+def _checked_delays(delays: Iterable[float | timedelta]) -> tuple[float, ...]:
+    if not isinstance(delays, Iterable):
+        raise refused("retry_delays", delays, "a list of durations, such as [10, 30]")
+    return tuple(checked_delay("retry_delays", delay) for delay in delays) or (0.0,)
+
+
 def _checked_rate(task: str, rate: int | None, per: float | timedelta | None) -> tuple[int, float] | None:
     if rate is None and per is None:
         return None
@@ -672,7 +678,7 @@ def _checked_hook(hook: Hook) -> Hook:
 
 def optional_seconds(name: str, value: float | timedelta | None) -> float | None:
     """Return a positive, finite number of seconds, or None."""
-    return None if value is None else checked_delay(name, seconds(name, in_seconds(value)))
+    return None if value is None else checked_delay(name, seconds(name, value))
 
 
 def optional_count(name: str, value: int | None) -> int | None:

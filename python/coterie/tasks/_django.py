@@ -43,7 +43,7 @@ from coterie.exceptions import ConfigError
 from coterie.tasks import _django_holds as holds, _framework as framework
 from coterie.tasks._api import new_store, optional_count, optional_seconds
 from coterie.tasks._draining import Drain
-from coterie.tasks._running import encoded_result, in_seconds, outcome_of, postponement
+from coterie.tasks._running import encoded_result, outcome_of, postponement
 from coterie.tasks._states import JobState
 from coterie.tasks._store import (
     DEFAULT_BUDGET,
@@ -201,7 +201,7 @@ class DjangoBackend(BaseTaskBackend):  # type: ignore[misc]
         store = new_store(name, None, result_ttl, budget, options, _QueueStore)
         Retries(store.tries, ())  # checks the number
         store.url = url
-        store.hold_timeout = checked_delay("hold_timeout", in_seconds(hold_timeout))
+        store.hold_timeout = checked_delay("hold_timeout", hold_timeout)
         store.enqueues_on_commit = on_commit
         store.alias = self.alias
         store.sender = type(self)

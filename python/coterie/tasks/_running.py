@@ -52,7 +52,7 @@ class Postpone(Exception):  # noqa: N818 - it is not an error
 
     def __init__(self, delay: float | timedelta) -> None:
         super().__init__(delay)
-        self.delay = checked_delay("delay", in_seconds(delay))
+        self.delay = checked_delay("delay", delay)
 
 
 class RunningJob(NamedTuple):
@@ -101,11 +101,6 @@ def current_job() -> RunningJob | None:
     1 None
     """
     return _current.get()
-
-
-def in_seconds(value: Any) -> Any:
-    """Return the seconds of a `timedelta`, and any other value as it is."""
-    return value.total_seconds() if isinstance(value, timedelta) else value
 
 
 class Outcome(NamedTuple):

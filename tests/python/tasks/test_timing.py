@@ -67,6 +67,7 @@ def test_a_drain_skips_the_retry_delays_of_a_task(tasks):
     assert [failure.tries for failure in tasks.failures()] == [3]
 
 
-def test_a_wrong_retry_delay_is_refused(tasks):
+@pytest.mark.parametrize("delays", [[-1], 5])
+def test_a_wrong_retry_delay_is_refused(tasks, delays):
     with pytest.raises(coterie.ConfigError, match="retry_delays"):
-        tasks.task(retry_delays=[-1])(abs)
+        tasks.task(retry_delays=delays)(abs)
