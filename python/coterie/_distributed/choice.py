@@ -120,6 +120,23 @@ def use_engine(engine: object, *, settings: Iterable[str] | bool | None = None) 
     call ``client.unregister_scheduler_plugin("coterie-handlers-3")`` while no Coterie program is connected. The
     scheduler needs Coterie itself only for a pool's `retries`, and when you pass arrays or bags to Dask's client.
 
+    When the source or a named value changes, a worker finishes its running tasks, and imports your modules anew. A
+    module that it had imported for itself, as a preload script does, stays, and so do its caches.
+
+    On Ray, tasks can take and return an ``ObjectRef``, or read it from a named global. Ray then keeps its object
+    until your program ends.
+
+    If you pass a persisted array to ``client.submit`` or ``publish_dataset``, it arrives as a Dask array. These two
+    refuse a persisted bag.
+
+    When Dask's client computes, Coterie does not send your modules to the workers, and ``skip_errors`` warns for
+    each partition. The following work needs ``engine=client``. Without it, you get a warning, or an error if the
+    input is persisted:
+
+    - Masks, Python objects, unknown lengths, functions that cannot be pickled, and targets other than Zarr.
+      Otherwise your own process computes them.
+    - Bags with a shuffle. Otherwise a single worker computes them.
+
     Examples
     --------
     >>> import coterie, coterie.array as da

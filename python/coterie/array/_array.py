@@ -113,6 +113,17 @@ class Array(BaseArray):
     dtype : numpy.dtype
         The type of the elements.
 
+    Notes
+    -----
+    Dask's functions see one task for each chunk. If the chunks share work, as in ``x - x.mean()``, one task
+    computes them all. Likewise, if several arrays in a call of ``dask.compute`` or ``dask.persist`` share a source
+    or a function, one task computes them together. That task follows the call's ``num_workers``. It also tries to
+    stay within the call's ``memory_limit``, but exceeds the limit rather than raise an error.
+
+    Results have Dask's chunks, except after assignments, ``out=``, flattened cumulative sums, ``unique``,
+    ``linalg``, ``stats``, ``percentile``, ``coarsen`` and xarray's groupings. ``roll``, ``fftshift`` and
+    ``ifftshift`` keep their input's chunks.
+
     Examples
     --------
     >>> x = da.arange(1_000_000, chunks=100_000)

@@ -47,6 +47,18 @@ class Cache(BaseCache):  # type: ignore[misc]
     ConfigError
         If an option is unknown or invalid. A wrong address, or a backend without expiring keys, raises it at first use.
 
+    Notes
+    -----
+    An increment tries again if another process has changed the key meanwhile. It raises ``OverloadedError`` once it
+    has tried 500 times and the client's ``timeout`` has passed. ``incr`` and ``decr`` keep the key's deadline, as
+    far as the clocks of your machines agree.
+
+    - Each time a process has written a quarter of the budget, it reads the whole cache to decide what to evict.
+      That delays one write. Between these checks, several processes together can exceed the budget.
+    - Overwritten and deleted values use the quota until the members discard their history. With ``history=None``,
+      the cache refuses writes sooner or later, until you call ``client.compact``.
+    - etcd does not report its free space, so only the budget applies there. Turn on its automatic compaction.
+
     Examples
     --------
     >>> from coterie.django import Cache

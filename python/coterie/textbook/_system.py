@@ -42,6 +42,11 @@ class DistributedSystem(Playable):
         have changed. A class that takes weights gets those of the nodes, which must be all positive or all 0. So
         does a `WeightedRoundRobin` or `WeightedRandom` that a function returns without weights.
 
+    Notes
+    -----
+    A backup that has raised catches up at the next read or write, as does a node whose ``data`` is ``None`` after a
+    restart. Restart objects that are no ``Node`` with ``system.start()``.
+
     Examples
     --------
     Nodes vote, and a majority decides:

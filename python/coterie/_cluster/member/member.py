@@ -203,6 +203,27 @@ class Member(Client):
 
     :doc:`/members` describes failures, joining and upgrades.
 
+    A member checks the certificate that it uses, and logs what is wrong with it:
+
+    - If it names neither the advertised host nor the member's host in ``peers``, is outside its dates, is revoked,
+      or lacks a key usage, the member fails ``/readyz`` until you replace the files. It only warns if it has no
+      peers, or has ``next_secret``.
+    - If it is not signed by an authority in the member's own file, the member warns, and fails ``/readyz`` once its
+      peers refuse it.
+    - If it or its authority expires within 30 days, the member warns once a day. The metric
+      ``coterie_certificate_expiry_timestamp_seconds`` has the dates. Its label ``certificate`` is ``member``, or
+      ``authority`` for the issuer in the member's chain that expires first.
+
+    Clocks affect the deadlines of keys as follows, to within two seconds:
+
+    - There is no effect if a minority of the clocks is wrong, all clocks differ, or most are set back together.
+    - If the time is unknown, and the leader has been restarted, paused or cut off, no key expires early. Existing
+      keys may expire late, by the length of that outage plus one minute. When most clocks agree again, the cluster
+      makes up that delay, unless a deadline was set meanwhile.
+    - If most clocks jump ahead together, keys expire up to that much earlier. That includes the clock of a single
+      member, even if the jump corrects it.
+    - A cluster that is restored while no clocks agree begins at the time of the clock that is furthest behind.
+
     References
     ----------
     .. [1] Ongaro, Diego. "Consensus: Bridging Theory and Practice." Stanford, 2014.

@@ -84,6 +84,10 @@ def from_dask(x: Any) -> Array:
     A Dask array can have masked chunks without declaring so, as after boolean indexing. The computation then raises
     a `TypeError` that says how to declare the mask. Likewise, it refuses a chunk of another shape than was declared.
 
+    An input of unknown length, such as a data frame, must fit in memory. Unless you wrap it in this function, it is
+    computed as soon as its length is needed, whether by a function or by the ``shape``, ``size`` or ``nbytes`` of a
+    result.
+
     Examples
     --------
     >>> import dask.array

@@ -66,6 +66,10 @@ def from_zarr(
     If zarr opens a URL, all ranges that one computation reads from a shard come from one version, or the read
     raises `OSError`. On a cluster, that holds only within each read.
 
+    A read fetches only the selected chunks or shards. If you select after a reduction, a cumulative sum or
+    ``reshape``, the chunks between the selected ones are read, too. In xarray, call ``.chunk()`` before you select.
+    A write changes only its own elements, even if the array has grown since you opened it.
+
     Examples
     --------
     >>> import tempfile

@@ -145,6 +145,16 @@ def compute(
     Ctrl-C stops a computation at once. A running function, file read or matrix product continues in the background,
     and Python waits for it before it exits.
 
+    Inside ``np.errstate(divide="raise")`` or a similar setting, floating-point errors raise. NumPy's loops then
+    replace the fused ones, which is slower. ``var`` and ``std`` of real floats report no errors in their terms.
+
+    On free-threaded Python, ``warnings.catch_warnings`` does not reach the engine's threads, which print their
+    warnings. To catch them, compute with ``scheduler="synchronous"``.
+
+    Reductions follow memory, so they are as fast on transposed arrays and in Fortran order, which
+    ``DataFrame.to_numpy()`` returns, as in C order. Results are always in C order. Transposing a large one takes up
+    to three times as long as a copy.
+
     Examples
     --------
     >>> x = da.arange(5)

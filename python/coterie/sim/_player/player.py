@@ -34,6 +34,18 @@ class Player:
     start : float, default 0.0
         The time in seconds from which the events are shown.
 
+    Notes
+    -----
+    A `Process` of your own is shown with its public attributes. Messages whose names contain "heartbeat" or
+    "keepalive" count as heartbeats. Recording reads all public attributes after each input, which is slow for large
+    ones. To skip an attribute, begin its name with an underscore.
+
+    A message is named by the first of these that applies: its field ``type`` or ``kind``, the class of a dataclass
+    or a named tuple, a string that is the first item of a tuple or a list or the first key of a dict, and the name
+    of an enum's member.
+
+    To mark disagreements, the player compares an object of your own by its ``__repr__``, or else by its attributes.
+
     Examples
     --------
     >>> from coterie import raft, sim

@@ -238,6 +238,13 @@ class ActorWorld:
     seed : int
         The seed of this run.
 
+    Notes
+    -----
+    A module's executors, queues and locks are simulated. Each actor gets its own ``ThreadPoolExecutor``,
+    ``asyncio.Queue`` and asyncio locks. A ``queue.Queue`` is shared, and reset for each run. A ``threading.Lock``
+    excludes other actors only until its holder uses the cluster or a database, which it could not protect in
+    production either.
+
     Examples
     --------
     >>> import coterie.testing

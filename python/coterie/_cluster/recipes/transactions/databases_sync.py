@@ -198,6 +198,14 @@ def transaction(
     With an untested driver, success is reported only when ``tpc_recover`` no longer lists the transaction. If its
     ``tpc_prepare`` returns False, as in oracledb, that part is read-only and gets no commit.
 
+    A limit of your own on waits for locks comes before ``timeout``: any ``lock_timeout`` in PostgreSQL, and the
+    session's ``innodb_lock_wait_timeout`` and ``lock_wait_timeout`` in MariaDB. A MariaDB server's shorter limit
+    also stays.
+
+    Coterie closes a connection on which it could neither commit nor roll back. It also closes a psycopg connection
+    whose database refuses to prepare, as after a violated deferred constraint. Connections of SQLAlchemy and Django
+    reconnect at their next use.
+
     Examples
     --------
     The statements are those of the driver:
@@ -234,6 +242,14 @@ def recover(
     -------
     list of RecoveredPart
         The prepared parts that were found in the databases. The list is empty if there were none.
+
+    Notes
+    -----
+    A copy of a data directory that was made in the instant between a transaction's intent and its decision looks
+    like a crash at that instant. Use ``coterie backup`` for a running store, because a restore rules that out.
+
+    Release 0.9.0 stores no intents. Its undecided parts are rolled back if the history of the members or of etcd
+    still shows the process that made them, and are otherwise reported as ``of another cluster``.
 
     Examples
     --------
