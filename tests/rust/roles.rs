@@ -5,7 +5,8 @@ use coterie_core::base::wire::{Decode, Encode, VERSION};
 use coterie_core::replica::{EntryOutcome, SessionLimits, SessionTable, StateMachine as _};
 use coterie_core::store::{
     AuditHead, BATCHES_FROM, Caller, CommandOutcome, Deferrable, ITEMS_FROM, KeyEntry, OperationOutcome, Put,
-    PutFailure, ROLES_KEY, Right, SEMANTICS, Store, StoreAnswer, StoreCommand, StoreRefusal,
+    PutFailure, RATE_LIMITS_FROM, ROLES_KEY, RateLimit, Right, SEMANTICS, Store, StoreAnswer, StoreCommand,
+    StoreRefusal,
 };
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -59,8 +60,10 @@ fn entries_in(answer: Option<CommandOutcome>) -> Vec<KeyEntry> {
 #[test]
 fn a_command_of_later_semantics_leaves_the_audit_line_of_an_unknown_command() {
     let queue = Bytes::from_static(b"jobs/");
+    let limit = RateLimit { n: 1, per: 1_000, fixed_window: false };
     let later = [
         (ITEMS_FROM, StoreCommand::HeldItems { queue: queue.clone(), consumer: "a".into() }),
+        (RATE_LIMITS_FROM, StoreCommand::RateLimit { key: queue.clone(), limit, cost: 1 }),
         (BATCHES_FROM, StoreCommand::PutMany(vec![(queue, Bytes::new())])),
     ];
     let outcome = |since: u16, command: &[u8], is_trusted| {

@@ -3,6 +3,7 @@
 mod clocks;
 mod deadlines;
 mod holders;
+mod rate_limits;
 mod slices;
 
 use std::time::Duration;

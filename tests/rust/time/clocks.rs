@@ -15,8 +15,8 @@ use super::{EPOCH, MEMBERS, Members, STEP};
 use crate::helpers::{bytes, ms};
 
 const BOUND: Duration = Duration::from_secs(2);
-const HOUR: i64 = 3_600_000;
-const YEAR: i64 = 365 * 24 * HOUR;
+pub(super) const HOUR: i64 = 3_600_000;
+pub(super) const YEAR: i64 = 365 * 24 * HOUR;
 const A: NodeId = MEMBERS[0];
 const B: NodeId = MEMBERS[1];
 const C: NodeId = MEMBERS[2];
@@ -31,13 +31,15 @@ struct Expiring {
 
 /// What happens to the clocks in a simulation.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum ClockFaults {
+pub(super) enum ClockFaults {
     /// One clock at a time is wrong.
     Minority,
     /// Each clock is either correct, or wrong by an amount of its own.
     AllDiffer,
     /// One machine is paused now and then, together with its clocks.
     Pauses,
+    /// All clocks jump together, while no member is down.
+    AllJump,
 }
 
 impl Members {
@@ -53,8 +55,8 @@ impl Members {
 }
 
 /// Makes clocks wrong, and restarts all members now and then.
-struct Attack {
-    members: Members,
+pub(super) struct Attack {
+    pub(super) members: Members,
     faults: ClockFaults,
     /// The member whose clock may be wrong.
     wrong: NodeId,
@@ -65,7 +67,11 @@ struct Attack {
 }
 
 impl Attack {
-    fn step(&mut self) {
+    pub(super) const fn new(members: Members, faults: ClockFaults) -> Self {
+        Self { members, faults, wrong: A, calm_until: Instant::ZERO, restarts: Vec::new() }
+    }
+
+    pub(super) fn step(&mut self) {
         let members = &mut self.members;
         let now = members.now();
         match members.random.below(200) {
@@ -73,6 +79,15 @@ impl Attack {
                 let node = members.any();
                 let size = [0, -HOUR, 5_000, YEAR][members.random.below(4) as usize];
                 members.set_clock(node, size * node.0 as i64);
+            }
+            0..9 if self.faults == ClockFaults::AllJump => {
+                if MEMBERS.iter().all(|node| members.world.machine(*node).is_some()) {
+                    let skew = members.skews[0] + [300, 1_500, HOUR, -HOUR][members.random.below(4) as usize];
+                    for node in MEMBERS {
+                        members.set_clock(node, skew);
+                    }
+                    members.run(ms(100));
+                }
             }
             0 if self.faults == ClockFaults::Pauses && self.restarts.is_empty() => {
                 members.heal();
@@ -97,7 +112,7 @@ impl Attack {
                     members.world.request(node, ReplicaRequest::Raft(RaftRequest::Transfer { to }));
                 }
             }
-            17 if self.restarts.is_empty() => {
+            17 if self.restarts.is_empty() && self.faults != ClockFaults::AllJump => {
                 members.heal();
                 for node in MEMBERS {
                     members.world.crash(node);
@@ -118,8 +133,7 @@ impl Attack {
 
 /// Returns the number of reads that were checked, or the first one that breaks the bound.
 fn simulate(seed: u64, semantics: u16, faults: ClockFaults) -> Result<u32, String> {
-    let members = Members::start_in(semantics, seed, 0);
-    let mut attack = Attack { members, faults, wrong: A, calm_until: Instant::ZERO, restarts: Vec::new() };
+    let mut attack = Attack::new(Members::start_in(semantics, seed, 0), faults);
     let (mut puts, mut reads, mut keys) = (Vec::new(), Vec::new(), Vec::<Expiring>::new());
     let mut checked = 0;
     for step in 0..800 {
