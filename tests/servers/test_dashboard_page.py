@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import os
+import signal
 import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import coterie
@@ -44,7 +46,7 @@ def test_the_dashboard_follows_a_cluster_in_a_browser(tmp_path: Path) -> None:
         browser.wait_for("locks", f"{MARKUP} election {MARKUP} · token {term}")
         with client.lock("door", ttl=600) as door:
             browser.wait_for(
-                "locks", f"token {door.token} {socket.gethostname()}, process {os.getpid()}, since "
+                "locks", f"token {door.token} {socket.gethostname()}, process {os.getpid()} asked at "
             )
         browser.wait_for("queues", f"{MARKUP} 1 none 0")
         tasks = Tasks("shop", client, ttl=600)
@@ -101,3 +103,30 @@ def test_the_dashboard_follows_a_cluster_in_a_browser(tmp_path: Path) -> None:
 
         process.kill()
         browser.wait_for("health", "Not updating")
+
+
+def test_the_page_names_waiters_and_notices_a_server_that_hangs(tmp_path: Path) -> None:
+    with (
+        open_browser(tmp_path / "browser") as browser,
+        coterie.Cluster(1) as cluster,
+        ThreadPoolExecutor(1) as threads,
+        cluster.connect(timeout=TIMEOUT) as client,
+        dashboard(cluster, tmp_path) as (url, process),
+    ):
+        name = "wide" * 50
+        client.lock(name, ttl=600).acquire()
+        threads.submit(client.lock(name, ttl=600).acquire)
+        eventually(lambda: len(client.locks()) == 2)
+        browser.call("Page.navigate", url=url)
+        token = client.locks()[1].token
+        browser.wait_for("locks", f"token {token} {socket.gethostname()}, process {os.getpid()} asked at ")
+        widths = browser.evaluate("[...document.querySelectorAll('#locks td')].map((it) => it.offsetWidth)")
+        assert max(widths) < 2 * min(widths)
+        assert browser.evaluate("document.getElementById('services').innerText") == "None"
+
+        process.send_signal(signal.SIGSTOP)
+        browser.wait_for("summary", "It does not answer")
+        browser.wait_for("health", "Not updating")
+        process.send_signal(signal.SIGCONT)
+        browser.wait_for("summary", "revision")
+        assert browser.evaluate("document.querySelectorAll('.stale').length") == 0

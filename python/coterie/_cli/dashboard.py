@@ -19,7 +19,7 @@ lease.
 
 Limits:
 - A table shows 50 names, and the first 200 bytes of each name.
-- It lists 8 holders of a lock, jobs of a worker or addresses of a service, and counts the rest.
+- It lists 8 holders and 8 waiters of a lock, jobs of a worker or addresses of a service, and counts the rest.
 - The age of a queue's oldest due item is a dash if it is unknown, or takes more than half a second to find.
 - If a lock has more than 1,000 clients, its holder is not shown, and all clients count as waiting.
 - A table is cached for 20 times as long as it took to read, but for at least 1 and at most 30 seconds. The

@@ -16,11 +16,10 @@ _LOCKS_HELP = """
 Prints one line for each client that holds or waits for a lock, a semaphore or an election, sorted by name and
 then in the order of the requests.
 
-The time is when the client asked for the lock, by that client's clock. Semaphores and elections
-have no host, process and time.
+The time is by the client's clock. Semaphores and elections have no host, process and time.
 
-With --json, each client is one line with the fields name, kind, holds, token, host, pid and since (seconds since
-1970). A name that is not UTF-8 appears as name_base64 instead.
+With --json, each client is one line with the fields name, kind, holds, token, host, pid and since (when it
+asked, in seconds since 1970). A name that is not UTF-8 appears as name_base64 instead.
 """
 
 _UNLOCK_HELP = """
@@ -61,7 +60,7 @@ def _print_lock(args: argparse.Namespace, info: LockInfo, state: str) -> None:
     if info.host is not None and info.since is not None:
         host = escaped(os.fsencode(info.host))
         since = datetime.fromtimestamp(info.since).astimezone()
-        columns += [host, f"process {info.pid}", f"since {since:%Y-%m-%d %H:%M:%S}"]
+        columns += [host, f"process {info.pid}", f"asked at {since:%Y-%m-%d %H:%M:%S}"]
     print(*columns, sep="\t")
 
 

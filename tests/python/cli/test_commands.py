@@ -359,7 +359,7 @@ def test_a_stuck_lock_is_found_and_freed(
         eventually(lambda: len(member.locks()) == 3)
         held, waits, _ = (line.split("\t") for line in run("locks").splitlines())
         assert held[:-1] == [SHOWN, "lock", "held", f"token {stuck.token}", SHOWN, f"process {os.getpid()}"]
-        assert (held[-1][:6], waits[2]) == ("since ", "waiting")
+        assert (held[-1][:9], waits[2]) == ("asked at ", "waiting")
         fields = json.loads(run("locks", f"{name}/", "--json"))
         assert (fields["token"], fields["pid"], "name_base64" in fields) == (longer.token, os.getpid(), True)
         assert run("unlock", name).split("\t")[2:4] == ["freed", f"token {stuck.token}"]

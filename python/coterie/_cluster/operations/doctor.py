@@ -90,8 +90,10 @@ def _no_answers(facts: Facts) -> Iterator[Finding]:
     """No member answers, so the list of members is unknown."""
     for address, silence in facts.silences.items():
         if not facts.answers and silence.fault not in REFUSALS:
-            text = f"{address} does not answer: {silence.why}"
-            yield Finding(silence.fault, address, text, _remedy(silence, address))
+            name = facts.earlier_names.get(address)
+            member = f"{name} ({address})" if name else address
+            text = f"{member} does not answer: {silence.why}"
+            yield Finding(silence.fault, name or address, text, _remedy(silence, address, name or "NAME"))
 
 
 def _loopback(facts: Facts) -> Iterator[Finding]:

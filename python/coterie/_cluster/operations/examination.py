@@ -104,6 +104,8 @@ class Facts:
     upgrade_time: float = UPGRADE_TIME
     # The addresses of members whose names this machine resolves to `DEBIAN_LOOPBACK`.
     loopback_names: set[str] = field(default_factory=set)
+    # The names of the members at an earlier examination, keyed by address.
+    earlier_names: dict[str, str] = field(default_factory=dict)
 
     @property
     def answers(self) -> dict[str, MemberView]:

@@ -88,6 +88,9 @@ def test_locks_have_the_holders_that_the_store_has_chosen(client: Client) -> Non
             ("seats", "semaphore", 2, 1),
             ("table", "read-write lock", 2, 2),
         ]
+        waiters = [[(it["label"], it["pid"]) for it in row["waiters"]] for row in locks["rows"]]
+        pid = os.getpid()
+        assert waiters == [[("", pid)], [], [("", None)], [("writer", pid), ("reader", pid)]]
         first = [(row["holders"][0]["label"], row["holders"][0]["token"]) for row in locks["rows"]]
         assert first[:2] == [("", lock.token), ("host-1", term)]
         holder, [info] = locks["rows"][0]["holders"][0], [it for it in client.locks() if it.key == lock.key]
@@ -198,6 +201,9 @@ def test_a_role_sees_only_what_it_may_read_and_no_values(tmp_path: Path) -> None
                 for user in ("ann", "bob")
             )
             state, nothing = ann.read(), bob.read()
+        assert state["restricted"]
+        assert nothing["restricted"]
+        assert not overview_of(cluster.url, cluster.secret).read()["restricted"]
         assert cells(state["keys"], "name", "count") == [("coterie/", 2), ("jobs/", 99)]
         assert cells(state["locks"], "name") == [("jobs/1",)]
         assert cells(state["queues"], "name", "backlog", "failures") == [("mails", 1, None)]
@@ -251,6 +257,8 @@ def test_members_stay_in_view_while_they_fail_one_by_one() -> None:
             assert ["lag" in member for member in state["members"]] == [other > number for other in range(3)]
             assert [it["fault"] for it in state["findings"]].count("stopped") == number + 1
             assert number == 0 or "majority" in state["trouble"]
+        advice = {it["member"]: it["command"].split()[2] for it in state["findings"]}
+        assert advice == {name: name for name in cluster.names}
 
 
 @pytest.mark.slow

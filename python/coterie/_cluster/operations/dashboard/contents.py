@@ -15,6 +15,7 @@ from coterie._cluster.client.cores import Core
 from coterie._cluster.client.holders import LEASES, LOCK_KINDS, QUEUES_PREFIX, lock_infos
 from coterie._cluster.client.keys import RECIPES, prefix_end
 from coterie._cluster.client.keyvalue_sync import KeyValue
+from coterie._cluster.client.rules import ROLES_KEY
 from coterie._cluster.client.values import Entry
 from coterie._cluster.recipes.queues.backlog import Layout
 from coterie._cluster.recipes.queues.survey import Consumer, QueueSurvey
@@ -120,6 +121,15 @@ class Contents:
         following = [*groups][ROWS][:_LINKED].hex() if len(groups) > ROWS else None
         return {"rows": rows, "path": path, "prefix": prefix.hex(), "start": start.hex(), "next": following}
 
+    def is_restricted(self) -> bool:
+        """Return whether roles may hide something from this client. Only administrators may read the roles."""
+        self.requests += 1
+        try:
+            self._kv.entry(ROLES_KEY)
+        except AuthError:
+            return True
+        return False
+
     def _lock(self, name: bytes, lock_kinds: list[str]) -> list[Row]:
         """Return a row for each kind of lock with this name."""
         contenders: dict[bytes, Entry] = {}
@@ -129,22 +139,24 @@ class Contents:
             entries = self._range(prefix, limit=_CLIENTS + 1, keys_only=lock_kind == "election")
             if len(entries) > _CLIENTS:  # the holder is unknown, because it may be among the unread entries
                 kind = _KINDS.get(lock_kind, LOCK_KINDS[lock_kind][0])
-                return [{"name": shown(name), "kind": kind, "holders": [], "waiting": self._count(prefix)}]
+                waiting = self._count(prefix)
+                return [{"name": shown(name), "kind": kind, "holders": [], "waiters": [], "waiting": waiting}]
             contenders |= {entry.key: entry for entry in entries}
         rows: dict[str, Row] = {}
         # Compare the name exactly, because a longer name that contains the separator also matches the prefix.
         for info in (it for it in lock_infos(contenders.values()) if it.name == name):
             kind = _KINDS.get(info.kind, info.kind)
-            empty: Row = {"name": shown(name), "kind": kind, "holders": [], "holding": 0, "waiting": 0}
-            row = rows.setdefault(kind, empty)
+            empty: Row = {"name": shown(name), "kind": kind, "holders": [], "waiters": []}
+            row = rows.setdefault(kind, empty | {"holding": 0, "waiting": 0})
             row["holding" if info.holds else "waiting"] += 1
-            if info.holds and row["holding"] <= _EXAMPLES:
+            listed = row["holders" if info.holds else "waiters"]
+            if len(listed) < _EXAMPLES:
                 label: str = info.kind if info.kind in _KINDS else ""
-                if kind == "election":
+                if kind == "election" and info.holds:
                     label = "".join(shown(it.value) for it in self._range(info.key, limit=1))
-                holder = {"label": label, "token": info.token, "lease": f"{contenders[info.key].lease:x}"}
+                client = {"label": label, "token": info.token, "lease": f"{contenders[info.key].lease:x}"}
                 host = info.host and shown(os.fsencode(info.host))
-                row["holders"].append(holder | {"host": host, "pid": info.pid, "since": info.since})
+                listed.append(client | {"host": host, "pid": info.pid, "since": info.since})
         return [*rows.values()]
 
     def _recipes(self, kind: str, search: bytes, describe: Callable[[bytes], Row]) -> Row:

@@ -49,6 +49,8 @@ class Overview:
         self._examined = -math.inf
         # The cached tables, each with the time at which it expires.
         self._tables: dict[_Table, tuple[float, Row]] = {}
+        # Once true, it is not asked again, because the members log each refused read.
+        self._is_restricted = False
         self._examine()
         refusals = [it.why for it in self._facts.silences.values() if it.fault in REFUSALS]
         if refusals and not self._facts.answers:
@@ -74,6 +76,7 @@ class Overview:
                 "quota": min((report["quota"] for report in facts.reports), default=None),
                 "history": [it for it in self._history if it["time"] > self._examined - _HISTORY],
                 "trouble": trouble,
+                "restricted": self._is_restricted,
                 **{it.method.__name__: self._tables[it][1] for it in wanted if it in self._tables},
             }
 
@@ -81,6 +84,7 @@ class Overview:
         # Also ask the members that were discovered earlier, because the given ones may be down.
         addresses = dict.fromkeys([*self._given, *(it.address for it in self._known.members if it.address)])
         facts = gather(_url(addresses), self._dialer)
+        facts.earlier_names = {it.address: it.name for it in self._known.members}
         self._facts = facts
         self._known = facts if facts.members else self._known
         now = time.monotonic()
@@ -140,6 +144,10 @@ class Overview:
                     self._tables[table] = expires, rows
                     self._own_reads += contents.requests
                     self._own_writes += contents.commands
+                if not self._is_restricted:
+                    contents = Contents(core, self._dialer.timeout)
+                    self._is_restricted = contents.is_restricted()
+                    self._own_reads += contents.requests
         except CoterieError as error:
             return str(error)
         return None

@@ -21,10 +21,15 @@ const note = (text) => element("p", { class: "note" }, text);
 const link = (text, fields) => element("a", { href: `#${new URLSearchParams(fields)}` }, text);
 const others = (count, listed) => count > listed.length && small(`and ${number(count - listed.length)} more`);
 const flagged = (n, kind) => (n ? span(`tag ${kind}`, number(n)) : number(n));
+const client = ({ label, token, lease, host, pid, since }) => element("div", { title: `lease ${lease}` }, label && `${label} · `, `token ${token}`,
+  since != null && [small(`${host}, process ${pid}`), small(`asked at ${new Date(1000 * since).toLocaleString()}`)]);
+
+// Whether roles may hide rows from the dashboard.
+let isRestricted = false;
 
 // Columns from the index `numbers` on are aligned to the right.
 function table({ rows, more }, titles, numbers, cells) {
-  if (!rows.length) return [note("None that you may read.")];
+  if (!rows.length) return [note(isRestricted ? "None that you may read" : "None")];
   const row = (name, values) => element("tr", {}, values.map((it, n) => element(name, { class: n < numbers ? "" : "number" }, it)));
   const body = rows.map((it) => row("td", cells(it)));
   return [element("table", {}, row("th", titles), body), ...(more ? [note("There are more: filter by name.")] : [])];
@@ -58,12 +63,10 @@ const views = {
       it.lag == null ? span("tag bad", "no answer") : !available || !it.follows ? span("tag warn", "no leader") :
         it.lag ? `${number(it.lag)} behind` : span("good", "up to date"),
       number(it.term), number(it.connections), bytes(it.resident_bytes), bytes(it.disk_free)]),
-  locks: ({ locks }) => table(locks, ["Name", "Holders", "Waiting"], 2, (it) => [
+  locks: ({ locks }) => table(locks, ["Name", "Holders", "Waiting"], 3, (it) => [
     [it.name, small(it.kind)],
-    it.holding == null ? small("too many clients to tell") : [it.holders.map(({ label, token, lease, host, pid, since }) =>
-      element("div", { title: `lease ${lease}` }, label && `${label} · `, `token ${token}`,
-        since != null && small(`${host}, process ${pid}, since ${new Date(1000 * since).toLocaleString()}`))), others(it.holding, it.holders)],
-    flagged(it.waiting, "warn")]),
+    it.holding == null ? small("too many clients to tell") : [it.holders.map(client), others(it.holding, it.holders)],
+    it.waiters.length ? [it.waiters.map(client), others(it.waiting, it.waiters)] : flagged(it.waiting, "warn")]),
   queues: ({ queues }) => table(queues, ["Name", "Backlog", "Consumers", "Failures", "Oldest due"], 1, (it) => [
     it.name, number(it.backlog), it.backlog && it.consumers === 0 ? span("tag warn", "none") : number(it.consumers), flagged(it.failures, "bad"),
     it.age === 0 ? "none" : duration(it.age)]),
@@ -91,8 +94,15 @@ function showHealth(kind, text) {
   document.title = `${text} · ${$("cluster").textContent}`;
 }
 
+function showFailure(error) {
+  showHealth("bad", "Not updating");
+  $("summary").textContent = `Does "coterie dashboard" still run? ${error.name === "TimeoutError" ? "It does not answer." : error.message}`;
+  for (const id of Object.keys(views)) $(id).classList.add("stale");
+}
+
 function draw(state) {
   const { store, findings } = state;
+  isRestricted = state.restricted;
   $("cluster").textContent = state.cluster;
   if (!state.available) showHealth("bad", "Unavailable");
   else if (findings.length) showHealth("warn", `${findings.length} ${findings.length > 1 ? "findings" : "finding"}`);
@@ -116,15 +126,21 @@ async function update() {
   clearTimeout(timer);
   isAsking = true;
   const asked = query();
+  let isAnswered = false;
+  // The state may take long, because the server waits for members. A file shows whether the server itself answers.
+  const probe = setInterval(() => fetch("page.css", { signal: AbortSignal.timeout(1500) })
+    .catch((error) => isAnswered || showFailure(error)), 1000);
+  const doubt = setTimeout(() => $("health").className === "good" && showHealth("warn", "Waiting for the cluster"), 2600);
   try {
     const response = await fetch(`state?${asked}`, { signal: AbortSignal.timeout(60000) });
     if (!response.ok) throw new Error(await response.text());
     draw(await response.json());
   } catch (error) {
-    showHealth("bad", "Not updating");
-    $("summary").textContent = `Does "coterie dashboard" still run? ${error.message}`;
-    for (const id of Object.keys(views)) $(id).classList.add("stale");
+    showFailure(error);
   }
+  clearInterval(probe);
+  clearTimeout(doubt);
+  isAnswered = true;
   isAsking = false;
   timer = setTimeout(update, asked === query() ? 2000 : 0);
 }
