@@ -12,10 +12,10 @@ from typing import Any
 from coterie._cli._shared import Parser, complain, counted
 from coterie._cli.keys import escaped
 from coterie._cli.worker import add_module, open_stores
-from coterie._cluster.recipes.queues.backlog import StoredItem, unchanged
+from coterie._cluster.recipes.queues.backlog import PARKED, StoredItem, unchanged
 from coterie.exceptions import ConfigError, TaskError
 from coterie.tasks._api import Job, call_of, failures_of
-from coterie.tasks._parking import PARKED, Line, read_paused_tasks
+from coterie.tasks._parking import Line, read_paused_tasks
 from coterie.tasks._store import JobStore
 from coterie.tasks._values import with_tags
 

@@ -19,15 +19,13 @@ from coterie._cluster.client.cores import STEPS_MAX, Compare, Step
 from coterie._cluster.client.values import Entry
 from coterie._cluster.connect.interface_sync import WorkItem, WorkQueue
 from coterie._cluster.recipes.caches.results import size_of
-from coterie._cluster.recipes.queues.backlog import REQUEST_MAX, StoredItem, unchanged
+from coterie._cluster.recipes.queues.backlog import PARKED, REQUEST_MAX, StoredItem, unchanged
 from coterie._cluster.recipes.queues.items import stored_item_of
 from coterie._cluster.recipes.queues.queues_sync import producer_of
 from coterie._cluster.recipes.queues.workers import end_together
 from coterie.tasks._store import JobStore
 from coterie.tasks._values import decoded
 
-#: When a parked job is due, in seconds since 1970.
-PARKED = 32_503_680_000.0
 # Each job of a transaction has two steps and up to two conditions. One more condition is about the pause.
 _BATCH_JOBS_MAX = STEPS_MAX // 2 - 1
 _BATCH_BYTES_MAX = REQUEST_MAX // 2
