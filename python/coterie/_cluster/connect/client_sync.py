@@ -188,6 +188,9 @@ def connect(
     With ``file://`` and ``shm://``, asking for the leader locks the election's file for a moment. If the asking process
     is suspended just then, a campaign raises `UnavailableError` after `timeout`.
 
+    The member of a ``local:`` directory has three spare ports. If other programs have taken all four, it chooses
+    new ones, and the existing clients are closed.
+
     Examples
     --------
     >>> import coterie
@@ -539,6 +542,10 @@ class Client(BaseClient):
         - Data that other modules put into a mutable value.
         - Global instances of a library's classes, unless the variable's name is uppercase.
         - Anything that is looked up by a computed name or through `importlib`.
+
+        If a stored value no longer fits its class, ``migrate`` finds a placeholder object in its place. The
+        placeholder has the stored fields, or the ``name`` of the enum member. Replace or delete it. A removed class
+        must stay importable until the migration has run.
         """
         modes = {"linearizable": linearizable, "replay": replay}
         check_flags(**modes, check_methods=check_methods)
@@ -691,6 +698,12 @@ class Client(BaseClient):
         -----
         Two calls share a result if their arguments have the same pickle. During an outage, each process computes its own
         results. "Cached functions" in :doc:`/services` has the details.
+
+        A function is identified by its module and qualified name, and a lambda also by its code. The values that
+        are bound to it at its first call count too: those of a closure or a ``partial``, and the instance of a
+        bound method. Processes share results only if these are equal, which connections never are. So pass a value
+        that differs in each process as an ignored argument. A script counts as the module that it would be imported
+        as.
 
         Examples
         --------

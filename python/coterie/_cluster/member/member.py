@@ -224,6 +224,11 @@ class Member(Client):
       member, even if the jump corrects it.
     - A cluster that is restored while no clocks agree begins at the time of the clock that is furthest behind.
 
+    A member with an empty directory reports on ``/readyz`` that it is ready while it waits for its peers. So a
+    supervisor can start a new cluster one member at a time, and wait until each one is ready. But if the member
+    finds an existing cluster, it is not ready until it has joined. Joining needs a majority, so start the other
+    members without waiting for this one.
+
     References
     ----------
     .. [1] Ongaro, Diego. "Consensus: Bridging Theory and Practice." Stanford, 2014.
