@@ -122,6 +122,22 @@ def test_roles_prints_what_the_manual_shows(cluster):
     cluster.follow(*enable)
 
 
+@pytest.mark.unix("tools")
+def test_three_members_on_one_machine_survive_the_loss_of_one(tmp_path):
+    *commands, shown = read_page("members.md").split("```console\n")[1].split("```")[0].splitlines()
+    script = "\n".join(command.removeprefix("$ ") for command in commands)
+    script = re.sub(r"(?m)^coterie", f"{shlex.quote(sys.executable)} -m coterie", script)
+    for documented, port in zip([7431, 7432, 7433], free_ports(3), strict=True):
+        script = script.replace(f":{documented}", f":{port}")
+    output = subprocess.check_output(
+        ["bash", "-ec", f"trap 'kill $(jobs -pr); wait' EXIT\n{script}"],
+        cwd=tmp_path,
+        env=os.environ | {"XDG_STATE_HOME": str(tmp_path), "COTERIE_TIMEOUT": "60"},
+        text=True,
+    )
+    assert output.splitlines()[-1] == shown
+
+
 def test_the_first_job_prints_what_the_manual_shows(tmp_path, monkeypatch):
     introduction = read_page("tasks.md").partition("\n## ")[0]
     blocks = re.findall(r"^```\w+\n(.*?)^```$", introduction, flags=re.MULTILINE | re.DOTALL)
