@@ -4,13 +4,14 @@ The compiled part of Coterie. Import `coterie` instead: the names here may chang
 """
 
 from _typeshed import Incomplete, SupportsGetItem
+from datetime import timedelta
 from ipaddress import IPv4Address, IPv6Address
 from os import PathLike
 from pathlib import Path
 from typing import Any, Self, final
 from typing_extensions import Buffer, disjoint_base
 
-__all__ = ["ArrayBlock", "ArrayNode", "BackupKeys", "Balancer", "Bell", "CheckHistory", "CheckPart", "ClientAcquisition", "ClientCore", "ClientHold", "ClientQueue", "ClientWatch", "Lease", "MemberCore", "PoolCore", "PoolEncoder", "PoolFunction", "PoolJob", "PoolListener", "PoolMap", "PoolWorkerChannel", "Proxy", "RaftNode", "Ring", "SimOutbox", "SimRandom", "SimWorld", "SimulatedCluster", "StoppedMember", "TextbookCommit", "TextbookElection", "TextbookLedger", "TextbookLedgerKeys", "TextbookPaxos", "TextbookReplication", "accept_loss", "array_bins", "array_compute", "array_correlate", "array_explain", "array_replace", "array_sort", "array_steps", "array_wait", "awaitable_call", "awaitable_join", "bag_json", "bag_json_sums", "bag_merged_words", "bag_packed", "bag_sums", "bag_unpacked", "bag_words", "builtin_replace", "builtin_restore", "compare_backups", "container_memory_limit", "forks_generation", "forks_note_hooks", "forks_sleep", "forks_watch", "make_authority", "make_certificate", "marked_encoding", "named_secret", "pool_await_end", "pool_decode", "pool_follow", "pool_hold", "pool_pin", "pool_resume", "provoke_panic", "raft_begin", "raft_line", "read_certificates", "restore", "shared_file_system", "sim_shrink", "sim_swarm", "textbook_accept", "textbook_conclude", "textbook_propose", "textbook_receive", "textbook_trace", "textbook_write", "trace_value", "version"]
+__all__ = ["ArrayBlock", "ArrayNode", "BackupKeys", "Balancer", "Bell", "CheckHistory", "CheckPart", "ClientAcquisition", "ClientCore", "ClientHold", "ClientQueue", "ClientWatch", "Lease", "MemberCore", "PoolCore", "PoolEncoder", "PoolFunction", "PoolJob", "PoolListener", "PoolMap", "PoolWorkerChannel", "Proxy", "RaftNode", "Ring", "SimOutbox", "SimRandom", "SimWorld", "SimulatedCluster", "StoppedMember", "TextbookCommit", "TextbookElection", "TextbookLedger", "TextbookLedgerKeys", "TextbookPaxos", "TextbookReplication", "accept_loss", "array_bins", "array_compute", "array_correlate", "array_explain", "array_replace", "array_sort", "array_steps", "array_wait", "awaitable_call", "awaitable_join", "bag_json", "bag_json_sums", "bag_merged_words", "bag_packed", "bag_sums", "bag_unpacked", "bag_words", "builtin_replace", "builtin_restore", "compare_backups", "container_memory_limit", "forks_generation", "forks_note_hooks", "forks_sleep", "forks_watch", "make_authority", "make_certificate", "marked_encoding", "named_secret", "pool_await_end", "pool_decode", "pool_follow", "pool_hold", "pool_pin", "pool_resume", "provoke_panic", "raft_begin", "raft_line", "rate_decide", "read_certificates", "restore", "shared_file_system", "sim_shrink", "sim_swarm", "tagged_json", "textbook_accept", "textbook_conclude", "textbook_propose", "textbook_receive", "textbook_trace", "textbook_write", "trace_value", "version"]
 
 @final
 class ArrayBlock:
@@ -82,7 +83,7 @@ class Balancer:
     def _states(self, /) -> list[tuple[Any, float, int, int, int, float | None, bool, str | None, float | None]]: ...
     def _verdict_on(self, /, backend: Any) -> str | None: ...
     def _weigh(self, /, backend: Any, weight: float) -> None: ...
-    def done(self, /, backend: Any, latency: float, ok: bool = True) -> None:
+    def done(self, /, backend: Any, latency: float | timedelta, ok: bool = True) -> None:
         """
         Report the end of a request that :meth:`pick` gave to `backend`.
 
@@ -90,7 +91,7 @@ class Balancer:
         ----------
         backend
             The object that :meth:`pick` returned, or an equal object.
-        latency : float
+        latency : float or timedelta
             The duration of the request in seconds.
         ok : bool, default True
             Whether the request succeeded. A fast failure does not make a backend look fast: policies that
