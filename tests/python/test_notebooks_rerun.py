@@ -43,7 +43,7 @@ for name in ["elect()", "run()", "data", "process_request(0)"]:
     except CoterieError as error:
         print(name, "raises", type(error).__name__)
 """
-# For each paragraph "To try yourself": what the reader runs, and a pattern for what it shows.
+# For each exercise: what the reader runs, and a pattern for what it shows.
 EXERCISES = {
     "02_partition": [
         [
@@ -99,6 +99,14 @@ EXERCISES = {
     ],
     "16_groups_of_nodes": [[(STOPPED, r"run\(\) raises.*process_request\(0\) gives")]],
     "17_locks": [[(edit("fence.check(token)", "pass"), "the storage has: Ann's report")]],
+    "18_tasks_and_rate_limits": [
+        [
+            (
+                edit('try_acquire("ann")', 'try_acquire("ann", cost=megabytes)'),
+                "20 MB: refused.*10 MB: accepted",
+            )
+        ]
+    ],
 }
 
 
@@ -119,7 +127,7 @@ def test_each_cell_runs_twice_and_then_each_exercise_works(path, tmp_path, monke
     cells = json.loads(path.read_text(encoding="utf-8"))["cells"]
     code = ["".join(cell["source"]) for cell in cells if cell["cell_type"] == "code"]
     exercises = EXERCISES.get(path.stem, [])
-    assert len(exercises) == sum("To try yourself" in "".join(cell["source"]) for cell in cells)
+    assert len(exercises) == len(re.findall("To try yourself|## Exercise", str(cells)))
 
     monkeypatch.chdir(tmp_path)
     kernel = Kernel()

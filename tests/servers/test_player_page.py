@@ -78,11 +78,13 @@ class Shown:
         for kind in ("mousePressed", "mouseReleased"):
             self.browser.call("Input.dispatchMouseEvent", type=kind, button="left", clickCount=1, **point)
 
-    def press(self, key: str, on: str = ".player") -> None:
-        self.evaluate(f"root.querySelector({json.dumps(on)}).focus()")
-        code = KEYS.get(key) or ord(key.upper())
+    def press(self, key: str, on: str | None = ".player", *, shift: bool = False) -> None:
+        """Press a key on an element, or with `on=None` wherever the focus is."""
+        if on:
+            self.evaluate(f"root.querySelector({json.dumps(on)}).focus()")
+        event = {"windowsVirtualKeyCode": KEYS.get(key) or ord(key.upper()), "modifiers": 8 if shift else 0}
         for kind in ("keyDown", "keyUp"):
-            self.browser.call("Input.dispatchKeyEvent", type=kind, key=key, windowsVirtualKeyCode=code)
+            self.browser.call("Input.dispatchKeyEvent", type=kind, key=key, **event)
 
     def go_to(self, sentence: str) -> None:
         """Press N from the start until a key event has these words."""
@@ -269,8 +271,9 @@ def jupyterlab(directory: Path) -> Iterator[str]:
             server.send_signal(signal.SIGTERM)  # the server then stops its kernel
 
 
-@pytest.mark.timeout(300)
-def test_clicks_in_jupyterlab_disturb_a_run_and_become_code(tmp_path: Path) -> None:
+@pytest.fixture
+def lab(tmp_path: Path) -> Iterator[Browser]:
+    """JupyterLab, which has run a cell with a recorded player and a cell with a live one."""
     cells = [
         "from coterie import raft, sim\nworld = sim.World(raft.Node, members=3, seed=7, record=True)\nworld.run(0.1)\nworld",
         "world.play(live=True)",
@@ -286,39 +289,72 @@ def test_clicks_in_jupyterlab_disturb_a_run_and_become_code(tmp_path: Path) -> N
         status = "window.jupyterapp?.shell.currentWidget?.sessionContext?.session?.kernel?.status"
         eventually(lambda: browser.evaluate(status) == "idle", "the kernel does not start")
         browser.evaluate("void jupyterapp.commands.execute('notebook:run-all-cells')")
+        yield browser
 
-        recorded = Shown(browser, "[data-recording]")
-        recorded.go_to("n3 receives Vote yes")
-        recorded.press("x")  # JupyterLab's key that cuts a cell
 
-        live = Shown(browser, ".coterie-live")
-        live.press("Home")
-        live.go_to("commits")
-        live.evaluate("(root.querySelector('[type=text]').value = 'hello')")
-        live.click(".card:nth-of-type(4) button")
-        live.wait_for("pre", "world.request(3, raft.requests.Propose(commands=(b'hello',)))")
-        live.go_to("is asked to append 'hello'")
-        live.click("[aria-label='Drop Append']:last-of-type")
-        live.wait_for("pre", "sim.Drop(")
-        live.press("End")
-        live.click("[aria-label$='between n1 and n2']")
-        live.wait_for("pre", "sim.Bridge(")
-        live.go_to("The network separates n1 from n2")
-        live.click("[aria-label='Crash or restart n3']")
-        live.wait_for("pre", "world.crash(3)")
-        live.press("End")
-        live.press("Enter", on="[aria-label='Crash or restart n3']")
-        live.wait_for("pre", "world.restart(3)")
-        live.go_to("n3 restarts")
-        live.click("[title^='Copy']")
-        assert browser.evaluate("document.querySelectorAll('.jp-CodeCell').length") == 2
-        assert not live.text(".error")
-        browser.call("Browser.grantPermissions", permissions=["clipboardReadWrite"])
-        code = browser.evaluate("navigator.clipboard.readText()")
-        assert code == live.text("pre")
-        sentence = live.text(".sentence")
+@pytest.mark.timeout(300)
+def test_clicks_in_jupyterlab_disturb_a_run_and_become_code(lab: Browser) -> None:
+    recorded = Shown(lab, "[data-recording]")
+    recorded.go_to("n3 receives Vote yes")
+    recorded.press("x")  # JupyterLab's key that cuts a cell
+
+    live = Shown(lab, ".coterie-live")
+    live.press("Home")
+    live.go_to("commits")
+    live.evaluate("(root.querySelector('[type=text]').value = 'hello')")
+    live.click(".card:nth-of-type(4) button")
+    live.wait_for("pre", "world.request(3, raft.requests.Propose(commands=(b'hello',)))")
+    live.go_to("is asked to append 'hello'")
+    live.click("[aria-label='Drop Append']:last-of-type")
+    live.wait_for("pre", "sim.Drop(")
+    live.press("End")
+    live.click("[aria-label$='between n1 and n2']")
+    live.wait_for("pre", "sim.Bridge(")
+    live.go_to("The network separates n1 from n2")
+    live.click("[aria-label='Crash or restart n3']")
+    live.wait_for("pre", "world.crash(3)")
+    live.press("End")
+    live.press("Enter", on="[aria-label='Crash or restart n3']")
+    live.wait_for("pre", "world.restart(3)")
+    live.go_to("n3 restarts")
+    live.click("[title^='Copy']")
+    assert lab.evaluate("document.querySelectorAll('.jp-CodeCell').length") == 2
+    assert not live.text(".error")
+    lab.call("Browser.grantPermissions", permissions=["clipboardReadWrite"])
+    code = lab.evaluate("navigator.clipboard.readText()")
+    assert code == live.text("pre")
+    sentence = live.text(".sentence")
     names = {}
     exec(code, names)
     assert sentence in str(names["world"].play())
     assert names["world"].statistics["faults"] == {"bridge": 1, "drop": 1}
     assert (b"hello",) in [run.payload for run in names["world"].log(3)]
+
+
+@pytest.mark.timeout(300)
+def test_the_player_keeps_the_keyboard_after_a_drop_and_leaves_shift_enter_to_jupyterlab(
+    lab: Browser,
+) -> None:
+    live = Shown(lab, ".coterie-live")
+    message = "[aria-label^='Drop']"
+    for drops, drop in enumerate([lambda: live.click(message), lambda: live.press("Enter", on=message)], 1):
+        live.go_to("starts an election")
+        drop()
+        eventually(lambda drops=drops: live.text("pre").count("sim.Drop(") == drops, "nothing is dropped")
+        live.press("End", on=None)
+        assert live.text(".sentence") == "The recording ends."
+
+    notebook = "jupyterapp.shell.currentWidget.content"
+    for cell, host, on in [
+        (0, "[data-recording]", ".player"),
+        (1, ".coterie-live", "[aria-label='Crash or restart n3']"),
+        (1, ".coterie-live", "[type=text]"),
+    ]:
+        count = f"{notebook}.widgets[{cell}].model.executionCount"
+        before = lab.evaluate(count)
+        player = Shown(lab, host)
+        player.click(".sentence")
+        player.press("Enter", on=on, shift=True)
+        eventually(
+            lambda count=count, before=before: (lab.evaluate(count) or 0) > before, f"{on} keeps the key"
+        )

@@ -11,6 +11,8 @@ const HEIGHT = 340;
 const colorOf = (number) => (number ? COLORS[1 + ((number - 1) % (COLORS.length - 1))] : COLORS[0]);
 const endOfLog = ({ first, log }) => first + (log?.length ?? 0);
 const clamp = (value, low, high) => Math.max(low, Math.min(high, value));
+// Whether a key is a notebook's or the browser's shortcut, such as Shift+Enter or Ctrl+S.
+const isForNotebook = (event) => event.ctrlKey || event.metaKey || event.altKey || (event.shiftKey && event.key === "Enter");
 
 // Whether a member's value differs from another's, and is not that of most members. A member without one has undefined.
 function differs(values, member) {
@@ -117,7 +119,7 @@ class Stage {
     if (!this.act) return element;
     // Messages are drawn anew for each frame, so a press and its release never hit the same element.
     const onpointerdown = (event) => event.button === 0 && this.act(action());
-    const onkeydown = (event) => event.key === "Enter" && this.act(action());
+    const onkeydown = (event) => event.key === "Enter" && !isForNotebook(event) && this.act(action());
     return fill(element, { tabindex: 0, role: "button", "aria-label": label, onpointerdown, onkeydown }, []);
   }
 
@@ -375,9 +377,7 @@ class Player {
       html("label", {}, this.heartbeats, " Heartbeats"),
       this.clock,
     );
-    // The attribute keeps JupyterLab from taking keys for its own shortcuts.
     const attributes = { class: send ? "player live" : "player", tabindex: 0, onkeydown: (event) => this.press(event) };
-    host.setAttribute("data-lm-suppress-shortcuts", "true");
     this.element = html("div", attributes, controls, this.marks, this.slider, this.sentence, this.body, this.faults, this.note);
     (host.shadowRoot ?? host.attachShadow({ mode: "open" })).replaceChildren(html("style", {}, STYLE), this.element);
   }
@@ -426,7 +426,8 @@ class Player {
       Home: () => this.jump(0),
       End: () => this.jump(this.timeline.last),
     };
-    if (event.ctrlKey || event.metaKey || event.altKey || !this.timeline) return;
+    if (isForNotebook(event) || !this.timeline) return;
+    // JupyterLab would take plain keys for its own shortcuts, such as X, which cuts the cell.
     event.stopPropagation();
     const isOwnKey = type === "text" || tagName === "SELECT" || (event.key === " " && (tagName === "BUTTON" || type === "checkbox"));
     const handle = keys[event.key] ?? keys[event.key.toLowerCase()];
@@ -507,6 +508,8 @@ class Player {
       this.slider.setAttribute("aria-valuetext", `${step.at.toFixed(6)} seconds`);
     }
     this.clock.textContent = `${this.time.toFixed(6)} s`;
+    // Messages are drawn anew, and the focus would leave the player with the old element.
+    if (this.stage.moving.contains(this.element.getRootNode().activeElement)) this.element.focus({ preventScroll: true });
     this.stage.move(this.timeline, this.position);
   }
 }
