@@ -83,10 +83,14 @@ def jobs_to_drain(store: JobStore) -> AllJobs:
 
 def _is_testing() -> bool:
     """Return whether pytest, unittest or the framework runs tests in this process."""
-    # The programs that a test starts inherit the variables. Before version 8.2, pytest sets only the second.
-    if "pytest" in sys.modules and ("PYTEST_VERSION" in os.environ or "PYTEST_CURRENT_TEST" in os.environ):
+    if _IS_IMPORTED_UNDER_PYTEST or _is_pytest_running():
         return True
     return "unittest" in sys.modules and (stdlib.is_unittest_running() or framework.is_testing())
+
+
+def _is_pytest_running() -> bool:
+    # The programs that a test starts inherit the variables. Before version 8.2, pytest sets only the second.
+    return "pytest" in sys.modules and ("PYTEST_VERSION" in os.environ or "PYTEST_CURRENT_TEST" in os.environ)
 
 
 def _remember_if_tested(key: bytes) -> None:
@@ -94,4 +98,6 @@ def _remember_if_tested(key: bytes) -> None:
         _tested_items.add(key)
 
 
+# A test may clear the environment.
+_IS_IMPORTED_UNDER_PYTEST = _is_pytest_running()
 enqueue_listeners.append(_remember_if_tested)

@@ -91,9 +91,8 @@ class SharedChild:
                 calls.append((attempt, call))
         starts = [self._worker.start_of(attempt.job, call, "failed") for attempt, call in calls]
         if any(start.limit or start.tries == 1 for start in starts):
-            self._worker.send_progress(
-                starts
-            )  # before any of these jobs can seize the GIL, or kill the process
+            # Report them before any of these jobs can seize the GIL, or kill the process.
+            self._worker.send_progress(starts)
         else:
             for start in starts:
                 self._outbox.put(start)

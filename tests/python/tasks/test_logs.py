@@ -65,17 +65,11 @@ def test_the_first_line_names_the_store_and_one_in_memory_gets_a_warning(python,
 
 @pytest.mark.requires(package="django")
 @pytest.mark.skipif(sys.version_info < (3, 12), reason="Django 6 needs Python 3.12")
-def test_a_django_task_warns_once_of_keys_that_become_strings(python, tmp_path):
+def test_a_django_task_gets_plain_json_without_a_warning(python, tmp_path):
     (tmp_path / "settings.py").write_text(SETTINGS)
-    (tmp_path / "shop.py").write_text("from django.tasks import task\n@task\ndef prices(_): return {8: 1}\n")
-    program = DJANGO + "shop.prices.enqueue({7: 30}); shop.prices.using(priority=1).enqueue({7: 30})"
-    assert (
-        python("-W", "always", "-c", program).count("such as 7 in the arguments of the task 'shop.prices'")
-        == 1
-    )
-    output = work(python, "settings")
-    assert output.count("such as 8 in the result") == 1
-    assert output.count("is done after") == 2
+    (tmp_path / "shop.py").write_text("from django.tasks import task\n@task\ndef show(it): print(it)\n")
+    python("-W", "error::RuntimeWarning", "-c", DJANGO + "shop.show.enqueue({7: (30,)})")
+    assert "{'7': [30]}" in work(python, "settings")
 
 
 def test_a_worker_without_tasks_warns_and_names_a_job_that_waits(python, tmp_path):

@@ -2,6 +2,7 @@
 
 import functools
 import logging
+import os
 import signal
 from unittest import mock
 
@@ -68,6 +69,27 @@ def test_a_drain_in_a_test_leaves_the_jobs_of_other_processes(shop, runner, clie
     real = shop.enqueue("note", "customer")
     output_of("-m", runner, cwd=shop.directory, env={"COTERIE_URL": shop.member.url})
     assert (shop.read(), real.status()) == ("test\n", "waiting")
+
+
+def test_a_drain_takes_the_jobs_of_a_test_that_clears_the_environment(tmp_path):
+    with coterie.connect(f"local:{tmp_path}", timeout=30) as client:
+        tasks = Tasks("shop", client)
+        with mock.patch.dict(os.environ, clear=True):
+            job = tasks.task(abs).enqueue(-1)
+        tasks.drain()
+        assert job.result(timeout=0) == 1
+
+
+def test_a_drain_takes_a_job_that_the_test_has_put_into_the_queue(tmp_path):
+    with coterie.connect(f"local:{tmp_path}", timeout=30) as client:
+        tasks = Tasks("shop", client, tries=1)
+        prices = {}
+        tasks.task(lambda: prices.pop("tea"), name="sell").enqueue()
+        tasks.drain()
+        prices["tea"] = 3
+        tasks.queue.put(*tasks.queue.failures())
+        tasks.drain()
+        assert prices == {}
 
 
 @pytest.mark.slow

@@ -64,7 +64,7 @@ def test_coroutines_and_functions_run_at_the_same_time_in_one_process(shop):
     shop.burst(*shared(110))
     results = [job.result(timeout=0) for job in jobs]
     assert [result[1:] for result in results] == [
-        ["nobody", number, job.id] for number, job in enumerate(jobs)
+        ("nobody", number, job.id) for number, job in enumerate(jobs)
     ]
     assert (len({result[0] for result in results}), shop.read()) == (1, "end\n")
 

@@ -202,7 +202,7 @@ class WorkQueue(Uncopied, Closing):
             If an item with this key is already waiting, nothing is added. See "Avoiding duplicates" in :doc:`/objects`.
             The item of a consumer that has died counts as waiting, unless it was on its last try.
         """
-        await self._producer.put(value, priority, delay, key)
+        note_enqueued(self._keys.items + await self._producer.put(value, priority, delay, key))
 
     async def qsize(self) -> int:
         """Return the number of items, including delayed items and items in progress."""

@@ -194,7 +194,7 @@ class WorkQueue(Uncopied, Closing):
             If an item with this key is already waiting, nothing is added. See "Avoiding duplicates" in :doc:`/objects`.
             The item of a consumer that has died counts as waiting, unless it was on its last try.
         """
-        self._producer.put(value, priority, delay, key)
+        note_enqueued(self._keys.items + self._producer.put(value, priority, delay, key))
 
     def qsize(self) -> int:
         """Return the number of items, including delayed items and items in progress."""
