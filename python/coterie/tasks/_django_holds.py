@@ -83,11 +83,13 @@ class _EarlierSavepoints:
     """The ids of the savepoints that a connection has created so far. Django's own set lacks those of `savepoint()`."""
 
     def __init__(self, database: Any) -> None:
+        self._database = database
         self._last: int = database.savepoint_state
 
     def __contains__(self, savepoint: str) -> bool:
         number = savepoint.rpartition("_x")[2]
-        return number.isdecimal() and int(number) <= self._last
+        # After `clean_savepoints`, Django counts from 1 again.
+        return number.isdecimal() and int(number) <= self._last <= self._database.savepoint_state
 
 
 def add(store: JobStore, item: StoredItem, until: float) -> None:

@@ -278,6 +278,18 @@ def test_a_rollback_cancels_the_jobs_of_its_savepoint_or_transaction(coterie_tas
     assert calls == [("kept",)]
 
 
+@pytest.mark.django_db(transaction=True)
+def test_a_savepoint_that_reuses_a_number_cancels_no_earlier_job(coterie_tasks):
+    with transaction.atomic():
+        for _ in range(2):
+            transaction.savepoint_commit(connection.savepoint())
+        echo.enqueue("kept")
+        transaction.clean_savepoints()
+        with transaction.atomic():
+            transaction.set_rollback(True)
+    assert due_in(coterie_tasks) == [0]
+
+
 @pytest.mark.django_db(transaction=True, databases="__all__")
 def test_a_rollback_in_any_database_cancels_a_job(coterie_tasks):
     with transaction.atomic("other"):
