@@ -382,8 +382,7 @@ pub(super) fn with_sum(first: Fusible, is_sum: bool) -> Option<Kernel> {
 pub fn prefers_numpy(name: &str, operand: DType) -> bool {
     #[cfg(target_arch = "x86_64")]
     if is_modern() {
-        // NumPy has most of these loops only for AVX-512 on Linux.
-        return cfg!(target_os = "linux")
+        return super::system::NUMPY_HAS_AVX512_LOOPS
             && instruction_set() == InstructionSet::Avx512
             && matches!((name, operand), ("log1p" | "log10", _) | ("log", F64) | ("tanh", F32));
     }

@@ -23,6 +23,10 @@ pub(super) use native::{
 /// Whether the C library's sine and cosine are accurate for all arguments. Those of `MinGW` are wrong for large ones.
 pub(super) const HAS_ACCURATE_SINE: bool = !cfg!(all(windows, target_env = "gnu"));
 
+/// Whether NumPy has its loops for AVX-512. It has most of them only on Linux.
+#[cfg(target_arch = "x86_64")]
+pub(super) const NUMPY_HAS_AVX512_LOOPS: bool = cfg!(target_os = "linux");
+
 /// Returns how many bytes this process may use: the size of the machine's memory, or the limit of its container.
 pub fn memory_size() -> usize {
     native::physical_memory().min(container_memory_limit().unwrap_or(usize::MAX))

@@ -101,24 +101,20 @@ impl<'py> Writer<'_, 'py> {
     }
 
     fn text(&mut self, text: &Bound<'py, PyString>) -> PyResult<()> {
-        match text.to_str() {
-            Ok(text) => Ok(serde_json::to_writer(&mut self.json, text).map_err(std::io::Error::from)?),
-            // It has a lone surrogate, as an undecodable file name does, which only an escape can express.
-            Err(_) => {
-                let json = text.py().import("json.encoder")?.call_method1("encode_basestring", (text,))?;
-                self.put(json.call_method1("encode", ("utf-8", "backslashreplace"))?.extract()?)
-            }
+        if let Ok(text) = text.to_str() {
+            return Ok(serde_json::to_writer(&mut self.json, text).map_err(std::io::Error::from)?);
         }
+        // It has a lone surrogate, as an undecodable file name does, which only an escape can express.
+        let json = text.py().import("json.encoder")?.call_method1("encode_basestring", (text,))?;
+        self.put(json.call_method1("encode", ("utf-8", "backslashreplace"))?.extract()?)
     }
 
     fn integer(&mut self, number: &Bound<'py, PyInt>) -> PyResult<()> {
-        match number.extract::<i64>() {
-            Ok(number) => Ok(serde_json::to_writer(&mut self.json, &number).map_err(std::io::Error::from)?),
-            Err(_) => {
-                let digits = number.py().get_type::<PyInt>().call_method1("__repr__", (number,))?;
-                self.put(digits.cast::<PyString>()?.to_str()?.as_bytes())
-            }
+        if let Ok(number) = number.extract::<i64>() {
+            return Ok(serde_json::to_writer(&mut self.json, &number).map_err(std::io::Error::from)?);
         }
+        let digits = number.py().get_type::<PyInt>().call_method1("__repr__", (number,))?;
+        self.put(digits.cast::<PyString>()?.to_str()?.as_bytes())
     }
 
     fn float(&mut self, number: f64) -> PyResult<()> {

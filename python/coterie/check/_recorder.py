@@ -6,17 +6,14 @@ import threading
 import time
 import zlib
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any, Literal, Self, final
 
 from coterie._base import simulated
+from coterie._base.system import clocks
 from coterie.check._formats import COLUMNS
 from coterie.check._history import History, Outcome
 from coterie.check._order import with_order
 from coterie.exceptions import StoppedError
-
-# Only Linux has this file. All processes and containers of a machine read the same id, until it boots again.
-_BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
 def _copied(value: Any) -> object:
@@ -35,8 +32,8 @@ def _name_of(clock: Callable[[], object]) -> str:
         name = name.replace("perf_counter", "monotonic")
     if name and simulated.current.process is not None:
         return f"simulated_{name}"
-    if name.startswith("monotonic") and _BOOT_ID.exists():
-        return f"{name}_of_boot_{zlib.crc32(_BOOT_ID.read_bytes()):08x}"
+    if name.startswith("monotonic") and clocks.BOOT_ID.exists():
+        return f"{name}_of_boot_{zlib.crc32(clocks.BOOT_ID.read_bytes()):08x}"
     return name
 
 

@@ -17,6 +17,7 @@ use crate::rpc::{Pem, Secret, SecretTls, Tls};
 
 /// The settings of a member. Python sets them by the names of the fields.
 #[derive(Clone, Debug, Settings)]
+#[expect(clippy::struct_excessive_bools, reason = "the options are independent")]
 pub struct Config {
     /// The member's name, unique in its cluster. At most 64 bytes, no control characters.
     pub name: String,

@@ -12,7 +12,6 @@ import pytest
 
 import coterie
 from coterie import check
-from coterie.check import _recorder
 from coterie.testing import actors
 from support.programs import run_python
 
@@ -104,7 +103,7 @@ def test_recordings_with_different_clocks_open_but_get_no_verdict(clocks, copy):
 def test_the_monotonic_clocks_of_two_boots_differ_but_their_dates_do_not(monkeypatch, tmp_path):
     monotonic, dated = write(), write(time.time_ns)
     (tmp_path / "boot_id").write_text("another boot")
-    monkeypatch.setattr(_recorder, "_BOOT_ID", tmp_path / "boot_id")
+    monkeypatch.setattr("coterie._base.system.clocks.BOOT_ID", tmp_path / "boot_id")
     assert check.linearizable([*dated, *write(time.time_ns)]).is_linearizable
     with pytest.raises(coterie.ConfigError, match="clocks cannot be compared"):
         check.linearizable([*monotonic, *write()])

@@ -80,14 +80,14 @@ impl Attack {
                 let size = [0, -HOUR, 5_000, YEAR][members.random.below(4) as usize];
                 members.set_clock(node, size * node.0 as i64);
             }
+            0..9 if self.faults == ClockFaults::AllJump
+                && MEMBERS.iter().any(|node| members.world.machine(*node).is_none()) => {}
             0..9 if self.faults == ClockFaults::AllJump => {
-                if MEMBERS.iter().all(|node| members.world.machine(*node).is_some()) {
-                    let skew = members.skews[0] + [300, 1_500, HOUR, -HOUR][members.random.below(4) as usize];
-                    for node in MEMBERS {
-                        members.set_clock(node, skew);
-                    }
-                    members.run(ms(100));
+                let skew = members.skews[0] + [300, 1_500, HOUR, -HOUR][members.random.below(4) as usize];
+                for node in MEMBERS {
+                    members.set_clock(node, skew);
                 }
+                members.run(ms(100));
             }
             0 if self.faults == ClockFaults::Pauses && self.restarts.is_empty() => {
                 members.heal();

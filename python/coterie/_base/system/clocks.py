@@ -1,9 +1,13 @@
-"""The clock by which leases expire."""
+"""The clock by which leases expire, and the boot from which monotonic clocks count."""
 
 from __future__ import annotations
 
 import sys
 import time
+from pathlib import Path
+
+#: Only Linux has this file. All processes and containers of a machine read the same id, until it boots again.
+BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 if sys.platform == "win32":
 
