@@ -225,6 +225,9 @@ def _weighted_sums(
 
     kept = [letter for letter in lengths if letter in output]
     count = math.prod(n for letter, n in lengths.items() if letter not in output)
+    # NumPy adds even a single term to zero, which turns -0.0 into 0.0.
+    if count == 1 and not is_precise:
+        return None
     name = "multiply" if is_precise and _loses_digits(dtype, count, math.prod(shape)) else "term"
     sums = supported(ArrayNode.map(name, list(starmap(aligned, operands)), shape))
     if len(kept) < len(lengths):
