@@ -840,7 +840,7 @@ def test_deadlines_stay_as_they_were_last_set(opened, home):
 def test_a_job_of_a_task_with_its_own_tries_runs(opened, home):
     tasks = Tasks(f"{home} own tries", opened.client)
     tasks.task(lambda first, second: f"{first} {second}", name="add", tries=1)
-    tasks.drain()
+    tasks.work(concurrency=1, burst=True)
     job = tasks.job(opened.client.kv[f"new/{home}/job with own tries"].decode())
     assert job.result(timeout=0) == "1 text"
 
@@ -863,13 +863,18 @@ in_local_directory = pytest.mark.parametrize(
 @pytest.mark.slow
 @since_format_9
 @in_snapshot_and_log
-def test_jobs_run_in_the_order_of_their_priorities(opened, home):
+def test_jobs_run_in_the_order_of_their_priorities(opened, home, tmp_path):
     tasks = Tasks(f"{home} priorities", opened.client)
-    started = []
+    started = tmp_path / "started"
+
+    def add(first, second):
+        with started.open("a", encoding="utf-8") as file:
+            print(first + second, file=file)
+
     for name in ("add", "add first"):
-        tasks.task(lambda first, second: started.append(first + second), name=name)
-    tasks.drain()
-    assert started == ["urgent job", "ordinary job"]
+        tasks.task(add, name=name)
+    tasks.work(concurrency=1, burst=True)
+    assert started.read_text(encoding="utf-8").splitlines() == ["urgent job", "ordinary job"]
 
 
 @pytest.mark.slow

@@ -215,11 +215,15 @@ def test_jobs_finish_in_a_full_store(member: coterie.Member) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("signals", [1, 2])
+@pytest.mark.parametrize(
+    ("signals", "task", "status"),
+    [(1, "wait_for", "done"), (2, "wait_with_two_tries", "waiting"), (2, "wait_for", "failed")],
+    ids=["one signal", "two signals", "two signals and only one try"],
+)
 def test_a_signal_lets_jobs_end_and_a_second_one_returns_them(
-    member: coterie.Member, tmp_path: Path, signals: int
+    member: coterie.Member, tmp_path: Path, signals: int, task: str, status: str
 ) -> None:
-    first, second = (remote(member, "wait_for").enqueue("go") for _ in range(2))
+    first, second = (remote(member, task).enqueue("go") for _ in range(2))
     with worker(tmp_path, "shop", "--url", member.url, "--concurrency", "1") as process:
         assert process.stderr is not None
         eventually((tmp_path / "started").exists)
@@ -233,7 +237,7 @@ def test_a_signal_lets_jobs_end_and_a_second_one_returns_them(
         else:
             process.send_signal(signal.SIGINT)
         assert process.wait(60) == (0 if signals == 1 else 130)
-    assert (first.status(), second.status()) == ("done" if signals == 1 else "waiting", "waiting")
+    assert (first.status(), second.status()) == (status, "waiting")
     with member.queue("shop").get(timeout=0) as item:
         assert (json.loads(item.value)["args"], item.tries) == (["go"], 1)
 
@@ -251,7 +255,7 @@ def test_a_signal_to_the_worker_does_not_end_the_subprocess_of_a_job(
         assert any("stopping" in line for line in process.stderr)
         (tmp_path / "go").touch()
         assert process.wait(60) == 0
-    assert job.result(timeout=0) == [-signal.SIGTERM, 0]
+    assert job.result(timeout=0) == (-signal.SIGTERM, 0)
 
 
 @pytest.mark.slow

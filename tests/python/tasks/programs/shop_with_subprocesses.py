@@ -28,6 +28,11 @@ def supervise():
     return child.exitcode, subprocess.call("touch started; until [ -e go ]; do sleep 0.01; done", shell=True)
 
 
+@tasks.task(tries=2)
+def wait_with_two_tries(name):
+    return wait_for(name)
+
+
 @tasks.task
 def delegate(name):
     return wait_for.enqueue(name).id
