@@ -77,7 +77,11 @@ def test_the_manual_shows_the_report_and_the_saved_replay_fails(tmp_path):
     examples = re.findall(
         r"^```python\n(.*?)^```.*?^\$ pytest (\S+)\n(.*?)^```", page, flags=re.MULTILINE | re.DOTALL
     )
-    assert len(examples) == page.count("```python")
+    # The last example uses a real cluster, and has no report.
+    real = re.findall(
+        r"^```python\n(def test_\w+\(coterie_cluster\).*?)^```", page, flags=re.MULTILINE | re.DOTALL
+    )
+    assert len(examples) + len(real) == page.count("```python")
 
     def run(*arguments):
         return subprocess.run(
@@ -90,6 +94,8 @@ def test_the_manual_shows_the_report_and_the_saved_replay_fails(tmp_path):
         assert re.search(
             ".*".join(re.escape(part.strip()) for part in shown.split("…")), output, flags=re.DOTALL
         ), output
+    (tmp_path / "test_real.py").write_text("\n".join(real))
+    assert f"{len(real)} passed" in run("-m", "pytest", "-q", "test_real.py").stdout
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     assert set(re.findall("^E .*", readme, flags=re.MULTILINE)) <= set(page.splitlines())
     saved = tmp_path / ".coterie/test_bank.py-test_no_money_is_lost"

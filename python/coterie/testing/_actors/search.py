@@ -397,7 +397,9 @@ class _ActorTest:
             other = self._run_faults(seed, faults)
             return _failed(other) if is_same(other) else None
 
-        shrinker = Shrinker(_failed(run), attempt, timeout)
+        shrinker = Shrinker(
+            _failed(run), attempt, timeout, lambda: self._run_faults(seed, ()).simulation.thread_steps
+        )
         with _without_logs():
             shrinker.run()
         restore_log = _options.current.discard_output()

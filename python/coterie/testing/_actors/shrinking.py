@@ -28,16 +28,24 @@ class _TimeIsUpError(Exception):
 
 
 class Shrinker:
-    """Shrinks one failure. `attempt` runs the test with some faults, and returns None unless it fails that way."""
+    """Shrinks one failure. `attempt` runs the test with some faults, and returns None unless it fails that way.
+
+    `plain_steps` returns the number of steps of each thread in a run without faults.
+    """
 
     def __init__(
-        self, failed: Failed, attempt: Callable[[Sequence[ActorFault]], Failed | None], timeout: float
+        self,
+        failed: Failed,
+        attempt: Callable[[Sequence[ActorFault]], Failed | None],
+        timeout: float,
+        plain_steps: Callable[[], Mapping[str, int]] = dict,
     ) -> None:
         self.best = failed
         self.trials = 0
         #: Whether the search has come to its end before the timeout or Ctrl-C.
         self.is_exhausted = False
         self._attempt = attempt
+        self._plain_steps = plain_steps
         self._tried: set[tuple[ActorFault, ...]] = {tuple(failed.faults)}
         self._end = time.monotonic() + timeout
 
@@ -95,3 +103,10 @@ class Shrinker:
                 yield from ([replace(fault, thread=thread, step=step, part=0)] for thread, step in places)
         if len(switches) > 1:
             yield from ([*others, ActorFault("switch", *place)] for place in places)
+        if len(crashes := [fault.step for fault in others if fault.kind == "crash"]) > 1:
+            # Earlier crashes move the work to other threads, so the decisive place may exist only without them.
+            plain = self._plain_steps()
+            places = [(thread, step) for thread, count in plain.items() for step in range(1, count + 1)]
+            places.sort(key=lambda place: abs(crashes[-1] - place[1]))
+            del places[_REPLACEMENT_STEPS // max(len(places), 40) :]
+            yield from ([ActorFault("crash", *place)] for place in places)
