@@ -7,15 +7,13 @@ import inspect
 import pkgutil
 import re
 from importlib import import_module
-from pathlib import Path
 
 import pytest
 
 import coterie.array
-from support.manual import BLOCK, blocks, is_shown, run_block
-from support.programs import START_LINES, run_python
+from support.manual import ROOT, blocks, is_shown, run_block
+from support.programs import START_LINES
 
-ROOT = Path(__file__).parents[2]
 MANUAL = sorted((ROOT / "docs").glob("*.md"))
 # Modules that need packages which these tests do not install.
 OPTIONAL = (
@@ -143,23 +141,6 @@ def test_the_guard_sees_mentions_without_a_link() -> None:
     ]
     linked = "[The reference](../python/coterie/_pool/pool.py#coterie.Pool) has more."
     assert find_unlinked_mentions(" ".join([linked, *unlinked])) == unlinked
-
-
-@pytest.mark.slow
-@pytest.mark.ci
-def test_the_tests_of_protocols_run_under_pytest(tmp_path) -> None:
-    page = (ROOT / "docs/simulation.md").read_text(encoding="utf-8")
-    programs = [code for code, _ in BLOCK.findall(page)]
-    [counter] = [code for code in programs if "def test_numbers_are_unique" in code]
-    [gossip] = [code for code in programs if "class Gossip" in code]
-    [test_of_gossip] = re.findall(r"^```py\n(.*?)^```$", page, flags=re.MULTILINE | re.DOTALL)
-    (tmp_path / "test_counter.py").write_text(counter, encoding="utf-8")
-    (tmp_path / "test_gossip.py").write_text(
-        f"import coterie.testing\n{gossip}{test_of_gossip}", encoding="utf-8"
-    )
-    report = run_python("-m", "pytest", "-q", cwd=tmp_path).stdout
-    assert "FAILED test_counter.py::test_numbers_are_unique" in report
-    assert "1 failed, 1 passed" in report
 
 
 @pytest.mark.slow

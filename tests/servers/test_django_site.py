@@ -6,7 +6,6 @@ import contextlib
 import hashlib
 import json
 import os
-import re
 import shlex
 import socket
 import subprocess
@@ -20,13 +19,18 @@ import pytest
 import urllib3
 from websockets.sync.client import connect
 
+from support.manual import ROOT, read_block
 from support.ports import free_ports
 from support.waiting import TIMEOUT, eventually
 
-ROOT = Path(__file__).parents[2]
 
-
-@pytest.mark.parametrize("buffering", ["--buffer-requests", ""], ids=["as documented", "by default"])
+@pytest.mark.parametrize(
+    "buffering",
+    [
+        pytest.param("--buffer-requests", id="as documented", marks=pytest.mark.ci),
+        pytest.param("", id="by default"),
+    ],
+)
 def test_a_django_site_with_uploads_and_websockets_runs_behind_the_proxy(
     tmp_path: Path, buffering: str
 ) -> None:
@@ -45,10 +49,8 @@ def test_a_django_site_with_uploads_and_websockets_runs_behind_the_proxy(
 
     with contextlib.ExitStack() as stack:
         directory = stack.enter_context(tempfile.TemporaryDirectory())
-        script = re.findall(
-            r"```sh\ncd examples/django_site\n(.*?)```", (ROOT / "docs/proxy.md").read_text(), re.DOTALL
-        )[0]
         changes = {
+            "cd examples/django_site\n": "",
             "\\\n": "",
             " &\n": "\n",
             "/tmp/": f"{directory}/",
@@ -56,7 +58,7 @@ def test_a_django_site_with_uploads_and_websockets_runs_behind_the_proxy(
             "8000": str(port),
             "8001": str(sockets_port),
         }
-        script = re.sub("|".join(map(re.escape, changes)), lambda match: changes[match[0]], script)
+        script = read_block("docs/proxy.md", "gunicorn mysite", changes)
         addresses = [f"{directory}/mysite.sock", ("127.0.0.1", sockets_port), ("127.0.0.1", port)]
         log = stack.enter_context((tmp_path / "log").open("w"))
         for line, address in zip(script.splitlines(), addresses, strict=True):

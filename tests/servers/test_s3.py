@@ -1,4 +1,4 @@
-"""Archives in S3, with moto as the server."""
+"""Archives and arrays in S3, with moto as the server."""
 
 from __future__ import annotations
 
@@ -12,9 +12,12 @@ from pathlib import Path
 from urllib.request import Request, urlopen
 
 import pytest
+from cluster_servers import DaskServer
 
 import coterie
+from support.manual import read_block
 from support.ports import free_ports
+from support.programs import output_of
 
 pytest.importorskip("s3fs")
 moto = pytest.importorskip("moto.server")
@@ -103,3 +106,18 @@ def test_an_archive_waits_out_an_s3_outage_and_can_restore_its_period(
             archiver.kill()
     with coterie.Member("new", listen="127.0.0.1:0", data_dir="new", secret="secret", timeout=60) as new:
         assert new.kv["key"] == b"meanwhile"
+
+
+@pytest.mark.ci
+def test_the_manuals_program_reads_and_writes_zarr_on_dask(store: Store) -> None:
+    before = """
+import numpy, zarr
+values = numpy.random.default_rng(0).random((40, 5))
+zarr.create_array("s3://weather/temperature.zarr", data=values, chunks=(10, 5))
+"""
+    after = 'assert numpy.allclose(zarr.open_array("s3://weather/anomalies.zarr"), values - values.mean(0))'
+    # These workers start after the fixture has put the address of S3 into the environment.
+    with store.serving(), DaskServer(workers=1) as dask:
+        store.ask("weather", "PUT")
+        program = read_block("docs/clusters.md", "s3://weather", {"dask://scheduler:8786": dask.address})
+        output_of("-c", before + program + after)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import platform
-import re
 import shutil
 import socket
 import subprocess
@@ -21,8 +20,8 @@ from redis.exceptions import NoPermissionError
 
 from coterie import ConfigError
 from coterie.ring import Jump, Ketama, Maglev, MemcacheHasher
+from support.manual import ROOT, read_block, run_fragment
 
-ROOT = Path(__file__).parents[2]
 PROGRAMS = ROOT / ".venv/servers"
 KEYS = [f"user:{number}" for number in range(200)]
 
@@ -111,16 +110,10 @@ def test_pymemcache_reports_that_there_is_no_server() -> None:
         MemcacheHasher(Jump([]))
 
 
-def read_recipe(heading: str) -> dict[str, Any]:
-    page = (ROOT / "docs/rings.md").read_text(encoding="utf-8")
-    recipe: dict[str, Any] = {}
-    exec(re.findall(rf"## {heading}.*?```python\n(.*?)```", page, re.DOTALL)[0], recipe)
-    return recipe
-
-
+@pytest.mark.ci
 def test_the_recipe_shards_over_redis_servers(start: Callable[..., Servers]) -> None:
     addresses = list(start("redis-server", "--bind", "127.0.0.1", "--save", "", "--port"))
-    recipe = read_recipe("Sharding over Redis servers")
+    recipe = run_fragment(read_block("docs/rings.md", "class Shards"))
     writer, reader = recipe["Shards"](addresses), recipe["Shards"](addresses[::-1])
     for key in KEYS:
         writer.server(key).set(key, key)
@@ -131,10 +124,11 @@ def test_the_recipe_shards_over_redis_servers(start: Callable[..., Servers]) -> 
         server.close()
 
 
+@pytest.mark.ci
 def test_the_recipe_moves_exactly_the_keys_whose_owner_changes(start: Callable[..., Servers]) -> None:
     *old, new = start("redis-server", "--bind", "127.0.0.1", "--save", "", "--port")
-    shards = read_recipe("Sharding over Redis servers")["Shards"](old)
-    add_server = read_recipe("Add a server")["add_server"]
+    shards = run_fragment(read_block("docs/rings.md", "class Shards"))["Shards"](old)
+    add_server = run_fragment(read_block("docs/rings.md", "def add_server"))["add_server"]
     texts = [f"text:{number}".encode() for number in range(3000)]
     lists = [b"list:\xff%d" % number for number in range(100)]
     for key in texts:
@@ -166,13 +160,14 @@ def test_the_recipe_moves_exactly_the_keys_whose_owner_changes(start: Callable[.
         server.close()
 
 
+@pytest.mark.ci
 def test_the_recipe_also_moves_keys_between_the_old_servers(start: Callable[..., Servers]) -> None:
     *old, new = start("redis-server", "--bind", "127.0.0.1", "--save", "", "--port")
-    shards = read_recipe("Sharding over Redis servers")["Shards"](old)
+    shards = run_fragment(read_block("docs/rings.md", "class Shards"))["Shards"](old)
     shards.ring = Ketama({old[0]: 1, old[1]: 7})  # each weight changes the points of all nodes
     for key in KEYS:
         shards.server(key).set(key, key)
-    read_recipe("Add a server")["add_server"](shards, new)
+    run_fragment(read_block("docs/rings.md", "def add_server"))["add_server"](shards, new)
     assert shards.get_many(KEYS) == {key: key.encode() for key in KEYS}
     for server in shards.servers.values():
         server.close()

@@ -3,12 +3,11 @@
 import asyncio
 import os
 import subprocess
-from pathlib import Path
 
 import pytest
 
 import coterie.aio
-from support.manual import BLOCK
+from support.manual import read_block
 from support.programs import run_python
 from support.waiting import TIMEOUT
 
@@ -49,8 +48,7 @@ def test_a_paused_member_is_stopped_cleanly_and_not_killed(coterie_cluster, monk
 
 @pytest.mark.unix("pause")
 def test_the_example_of_the_manual_passes_in_another_project(tmp_path):
-    page = (Path(__file__).parents[3] / "docs/testing.md").read_text(encoding="utf-8")
-    [example] = [code for code, _ in BLOCK.findall(page) if "coterie_cluster" in code]
+    example = read_block("docs/testing.md", "coterie_cluster")
     (tmp_path / "test_example.py").write_text(example, encoding="utf-8")
     assert "1 passed" in run_python("-m", "pytest", "-q", cwd=tmp_path).stdout
 

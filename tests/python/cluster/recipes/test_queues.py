@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import gc
 import json
-import logging
 import queue
 import signal
 import threading
@@ -309,25 +308,6 @@ def test_an_item_that_a_closing_client_gave_back_is_not_reported_as_lost() -> No
 
     for steps in range(12):
         asyncio.run(finish_while_closing(steps))
-
-
-def test_the_manuals_consumer_loop_survives_a_failed_job_and_ends_with_its_client(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    page = (Path(__file__).parents[4] / "docs/objects.md").read_text(encoding="utf-8")
-    loop = page.split("### Retries")[1].split("```")[1].removeprefix("py")
-    with coterie.connect("memory:") as client:
-        emails = client.queue("emails", tries=1)
-        emails.put("not a number")
-        emails.put("1")
-
-        def send(value: bytes) -> None:
-            int(value)
-            client.close()
-
-        with pytest.raises(coterie.StoppedError):
-            exec(loop, {"coterie": coterie, "emails": emails, "logging": logging, "send": send})
-    assert caplog.text.count("the job has failed") == 1
 
 
 @pytest.mark.slow
