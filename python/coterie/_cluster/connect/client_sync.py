@@ -515,7 +515,7 @@ class Client(BaseClient):
             methods that would have to run before `migrate`.
         check_methods
             Whether a changing method raises `ConfigError` if its own code names a clock or a source of random values,
-            such as `time.time`, `uuid.uuid4` or `random.choice`, or if it changes a container of its class. Pass False
+            such as `time.time`, `uuid.uuid4` or `random.choice`, or if it changes an attribute of its class. Pass False
             if these never affect the object, as when a method only logs the time.
 
         Returns

@@ -161,6 +161,45 @@ def test_a_change_of_a_class_attribute_is_refused(client, release):
     assert log.lines == ["four"]
 
 
+ORDERS = """
+class Line:
+    size = 0
+class Base:
+    last = _last = 0
+class Orders(Base):
+    def __init__(self):
+        self.line = Line()
+    def add(self):
+        {}
+"""
+
+
+@pytest.mark.parametrize("owner", ["Orders", "Base", "type(self)", "self.__class__"])
+@pytest.mark.parametrize("change", ["last += 1", "_last += 1", "last = self.last + 1"])
+def test_an_assignment_to_a_class_attribute_is_refused(client, release, owner, change):
+    app = release(ORDERS.format(f"{owner}.{change}"))
+    with pytest.raises(coterie.ConfigError, match="last', which is not stored"):
+        client.object("orders", app.Orders).add()
+    assert (app.Orders.last, app.Orders._last) == (0, 0)
+    client.object("statistics", app.Orders, check_methods=False).add()
+    assert app.Orders.last + app.Orders._last == 1
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "self.last += 1",
+        "self.last = Orders.last + 1",
+        "self.line.size += type(self).last; self.last = 1",
+        "Orders._cache = self.last = 1",
+    ],
+)
+def test_a_class_attribute_may_be_a_default_a_constant_or_a_private_cache(client, release, statement):
+    orders = client.object("orders", release(ORDERS.format(statement)).Orders)
+    orders.add()
+    assert orders.last == 1
+
+
 COUNTER = """
 import enum
 class Phase(enum.Enum):

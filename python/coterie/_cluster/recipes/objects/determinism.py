@@ -55,6 +55,18 @@ def mutated_attributes(kind: type, method: str) -> set[str]:
     return changes_in(function.__code__) - operand_names(function.__code__, "STORE_ATTR")
 
 
+@functools.cache
+def assigned_class_attributes(kind: type, method: str) -> set[str]:
+    """Return the attributes that a method assigns on its class. Private ones may be caches, except with ``+=``."""
+    if (function := _function(kind, method)) is None:
+        return set()
+    steps = (step for step in dis.get_instructions(function) if step.opname not in _NEUTRAL)
+    code = "".join(f"{step.opname} {step.argval};" for step in steps)
+    names = "|".join(re.escape(base.__name__) for base in kind.__mro__)
+    owner = rf"LOAD_(?:GLOBAL|DEREF) (?:{names})|LOAD_ATTR __class__|LOAD_GLOBAL type;LOAD_\w+ \w+;CALL 1"
+    return set(re.findall(rf"(?:{owner});(?:STORE_ATTR (?!_)|COPY 1;LOAD_ATTR )(\w+)", code))
+
+
 def _function(kind: type, method: str) -> FunctionType | None:
     """Return the function of a method, without its decorators."""
     attribute = class_attribute(kind, method)

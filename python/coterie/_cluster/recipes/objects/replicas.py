@@ -17,7 +17,11 @@ from coterie._cluster.recipes.objects.attributes import (
     read_only,
 )
 from coterie._cluster.recipes.objects.definitions import Definition
-from coterie._cluster.recipes.objects.determinism import clock_or_draw, mutated_attributes
+from coterie._cluster.recipes.objects.determinism import (
+    assigned_class_attributes,
+    clock_or_draw,
+    mutated_attributes,
+)
 from coterie._cluster.recipes.objects.encoding import CODECS, Call, CallCodec, Codec
 from coterie._cluster.recipes.objects.errors import DEPLOY, LOCAL_ERRORS, CannotFollowError
 from coterie._cluster.recipes.objects.histories import History
@@ -110,12 +114,17 @@ class Replica:
                 "unchanged: pass the value as an argument, or mark the method with @reads if it changes nothing. "
                 "If the value never affects the object, open it with check_methods=False"
             )
+        self._refuse_class_attributes(method, assigned_class_attributes(self.kind, method))
         if self._class_containers:
             self._check_class_containers(method, mutated_attributes(self.kind, method))
 
     def _check_class_containers(self, method: str, changed: set[str]) -> None:
         # An instance may have got its own attribute since it was created.
-        if names := (changed & self._class_containers.keys()) - attributes_of(self.state).keys():
+        if names := changed & self._class_containers.keys():
+            self._refuse_class_attributes(method, names - attributes_of(self.state).keys())
+
+    def _refuse_class_attributes(self, method: str, names: set[str]) -> None:
+        if names:
             raise ConfigError(
                 f"{self.kind.__name__}.{method} changes the class attribute {min(names)!r}, which is not stored: set it "
                 "in __init__. If it is only a cache, open the object with check_methods=False"
