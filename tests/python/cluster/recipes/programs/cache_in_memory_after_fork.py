@@ -3,7 +3,7 @@ import os
 import coterie
 
 with coterie.connect("memory:") as client:
-    first_caller = client.cached("caller", ttl=60)(lambda: os.getpid())
+    first_caller = client.cached("caller", ttl=60)(os.getpid)
     assert first_caller() == os.getpid()
     if not (child := os.fork()):
         os._exit(first_caller() != os.getpid())
