@@ -94,6 +94,21 @@ def test_a_seed_gives_the_same_on_threads(threaded: Any) -> None:
         assert there.map(draw, range(16)) == here.map(draw, range(16))
 
 
+@pytest.mark.parametrize("make", [random.Random, np.random.RandomState, np.random.default_rng])
+@pytest.mark.parametrize("seed", [None, 7])
+def test_only_one_chunk_may_draw_from_a_generator_in_the_closure(threaded: Any, make: Any, seed: Any) -> None:
+    rng = make(1)
+    twin = make(1)
+    expected = [twin.random() for _ in range(4)]
+    with coterie.Pool(engine=threaded, seed=seed) as pool:
+        with pytest.raises(coterie.ConfigError, match="same random numbers"):
+            pool.map(lambda _: rng.random(), range(4), chunksize=2)
+        with pytest.raises(coterie.ConfigError, match="same random numbers"):
+            list(pool.imap(lambda _: rng.random(), range(2)))
+        assert pool.map(lambda _: rng.random(), range(4), chunksize=4) == expected
+        assert pool.map(lambda item: item == 2 and rng.random(), range(3), 1) == [False, False, expected[0]]
+
+
 def test_a_failing_initializer_fails_the_pool(cluster_address: str) -> None:
     with coterie.Pool(1, int, ("x",), engine=cluster_address) as pool, pytest.raises(ValueError, match="'x'"):
         pool.map(abs, range(3))

@@ -54,7 +54,7 @@ class ClusterBackend(Backend):
         *,
         fails_once: bool,  # noqa: ARG002 - it only saves local workers some pickling
     ) -> tuple[RemoteFunction, None]:
-        return self.core.define(style, func), None
+        return self.core.define(style, func, is_map=True), None
 
     def new_map(
         self,

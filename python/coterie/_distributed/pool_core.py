@@ -30,9 +30,11 @@ from coterie._distributed.imports import Report
 from coterie._distributed.program import Check
 from coterie._distributed.tasks import Parcel, opened, packed, size_of
 from coterie._pool import seeds
+from coterie._pool.chunks import closure_generators
 from coterie._pool.functions import CallStyle, Dumper
 from coterie._pool.host import Host
 from coterie._pool.options import PoolOptions
+from coterie._pool.repeated_draws import Drawn, ReportingFunction, repetition_error
 from coterie._serialization.namespaces import WorkerNamespace
 from coterie.exceptions import ConfigError, UnavailableError, WorkerDiedError
 
@@ -176,13 +178,17 @@ class RemoteCore:
                 return max(self.engine.size, _EXPECTED if self.engine.is_elastic else 1)
         return self.size
 
-    def define(self, style: CallStyle, function: Callable[..., object]) -> RemoteFunction:
+    def define(
+        self, style: CallStyle, function: Callable[..., object], *, is_map: bool = False
+    ) -> RemoteFunction:
         inner: object = function
         while isinstance(inner, functools.partial):
             inner = inner.args[0] if inner.func is seeds.call_seeded else inner.func
         name = getattr(inner, "__name__", type(inner).__name__)
         # Dask derives a task's name from its key, and stops at the first word that contains anything but letters.
         name = "-".join(re.findall("[A-Za-z_]+", self._options.name or name)) or "call"
+        if is_map and (generators := closure_generators(function, self._dump.main)):
+            function = ReportingFunction(function, generators)
         return RemoteFunction(name, style, Pickle(self._dump.function(function)[0]), {})
 
     def open_map(self, chunk: int, is_sorted: bool, is_observed: bool, _is_together: bool) -> Job:
@@ -487,6 +493,8 @@ class Job:
         self._rest: list[object] = []
         self._results: dict[int, _Outcome] = {}
         self._forgotten: set[int] = set()
+        # The positions of the generators in the function's closure from which a chunk has drawn.
+        self._drawn: set[int] = set()
 
     def offer(
         self, function: RemoteFunction, items: Iterable[object], sealed: bool, _chunks: None = None
@@ -536,7 +544,16 @@ class Job:
         if first in self._forgotten:
             self._forgotten.remove(first)
         elif not self._is_abandoned:
-            self._results.update(enumerate(outcomes, first))
+            self._results.update(enumerate(map(self._check_draws, outcomes), first))
+
+    def _check_draws(self, outcome: _Outcome) -> _Outcome:
+        """Fail an item that has drawn the same random numbers as another chunk."""
+        if type(drawn := outcome[1]) is not Drawn:
+            return outcome
+        if repeated := self._drawn.intersection(drawn.generators):
+            return True, repetition_error(drawn.generators[repeated.pop()])
+        self._drawn.update(drawn.generators)
+        return False, drawn.result
 
     def is_over(self) -> bool:
         return self._is_sealed and self._finished == self._offered

@@ -1,7 +1,8 @@
 """Fails a map if two copies of its function draw the same numbers from a random generator in the closure.
 
 Each chunk gets a copy of the function, and so of the generator. The first copy that draws creates a file in the map's
-temporary directory, and a copy that finds the file there raises an error.
+temporary directory, and a copy that finds the file there raises an error. The workers of a cluster share no directory,
+so they report their first draws with their results.
 """
 
 from __future__ import annotations
@@ -14,21 +15,26 @@ import shutil
 import tempfile
 import weakref
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from coterie._pool.functions import Function
 from coterie._serialization.generators import bit_generator, digest, global_generators
 from coterie.exceptions import ConfigError
 
 
-class WatchedFunction:
+class Drawn(NamedTuple):
+    """The result of an item, and the generators from which it drew first: their classes' names, by position."""
+
+    result: object
+    generators: dict[int, str]
+
+
+class ReportingFunction:
     """A map's function, and the generators that it holds. Both are pickled together, so each copy watches its own."""
 
     def __init__(self, function: Function, generators: list[object]) -> None:
         self._function = function
         self._generators = generators
-        self._directory = tempfile.mkdtemp(prefix="coterie-draws-")
-        weakref.finalize(self, shutil.rmtree, self._directory, ignore_errors=True)
         # In a worker: the generators that have not changed yet, by their positions.
         self._unchanged: dict[int, _Watch] | None = None
 
@@ -40,26 +46,44 @@ class WatchedFunction:
                 position: _Watch(each) for position, each in enumerate(self._generators) if each not in own
             }
         result = self._function(*args)
+        drawn = {}
         for position, watch in list(self._unchanged.items()):
             if watch.is_reseeded():
                 del self._unchanged[position]
             elif watch.has_changed():
-                self._claim(position)
+                drawn[position] = type(self._generators[position]).__name__
                 del self._unchanged[position]
-        return result
+        return self._report(Drawn(result, drawn)) if drawn else result
 
-    def _claim(self, position: int) -> None:
-        """Record that this copy has drawn from a generator. Raise an error if another copy has done so."""
-        try:
-            # The directory is gone if the program has dropped the map.
-            with contextlib.suppress(FileNotFoundError):
-                os.close(os.open(f"{self._directory}/{position}", os.O_CREAT | os.O_EXCL, 0o600))
-        except FileExistsError:
-            raise ConfigError(
-                "items of this map have drawn the same random numbers, because each chunk gets a copy of the "
-                f"{type(self._generators[position]).__name__} in the function's closure. Give each item its own generator "
-                "or seed, as in pool.map(function, rng.spawn(count))"
-            ) from None
+    def _report(self, drawn: Drawn) -> object:
+        return drawn
+
+
+class WatchedFunction(ReportingFunction):
+    """The function for workers on this machine, whose copies record their draws in a directory."""
+
+    def __init__(self, function: Function, generators: list[object]) -> None:
+        super().__init__(function, generators)
+        self._directory = tempfile.mkdtemp(prefix="coterie-draws-")
+        weakref.finalize(self, shutil.rmtree, self._directory, ignore_errors=True)
+
+    def _report(self, drawn: Drawn) -> object:
+        for position, name in drawn.generators.items():
+            try:
+                # The directory is gone if the program has dropped the map.
+                with contextlib.suppress(FileNotFoundError):
+                    os.close(os.open(f"{self._directory}/{position}", os.O_CREAT | os.O_EXCL, 0o600))
+            except FileExistsError:
+                raise repetition_error(name) from None
+        return drawn.result
+
+
+def repetition_error(generator: str) -> ConfigError:
+    return ConfigError(
+        "items of this map have drawn the same random numbers, because each chunk gets a copy of the "
+        f"{generator} in the function's closure. Give each item its own generator or seed, as in "
+        "pool.map(function, rng.spawn(count))"
+    )
 
 
 class _Watch:
