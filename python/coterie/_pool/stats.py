@@ -12,7 +12,7 @@ _SECOND = 1e9
 
 @dataclass(frozen=True)
 class WorkerStats:
-    """A worker's process id (0 for a thread), and the share of the pool's lifetime in which it ran tasks."""
+    """A local worker's process id (otherwise 0), and the share of the pool's lifetime in which it ran tasks."""
 
     pid: int
     busy: float
@@ -61,7 +61,7 @@ class PoolStats:
         return f"<table><caption>{html.escape(self.name)}</caption>{cells}</table>"
 
     def _rows(self) -> list[tuple[str, str]]:
-        each = ", ".join(f"{worker.pid or 'thread'} {worker.busy:.0%}" for worker in self.workers)
+        each = ", ".join(f"{worker.pid or ''} {worker.busy:.0%}".lstrip() for worker in self.workers)
         return [
             ("age", f"{self.age:.1f} s"),
             ("workers", f"{len(self.workers)}, busy: {each or 'none'}"),

@@ -43,6 +43,11 @@ def test_stats_count_running_and_waiting_items() -> None:
         assert (pool.stats().done, pool.stats().waiting) == (0, 5)
 
 
+def test_workers_that_have_no_process_id_yet_are_not_called_threads() -> None:
+    with Pool(2) as pool:
+        assert "thread" not in repr(pool.stats())
+
+
 def test_stats_count_dead_workers_and_their_finished_items() -> None:
     with Pool(1) as pool:
         pool.map(time.sleep, [0.1])
