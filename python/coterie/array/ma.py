@@ -1,4 +1,4 @@
-"""Masked arrays, with the functions of :mod:`numpy.ma`: operations leave masked elements out.
+"""Masked arrays, with the functions of ``dask.array.ma``: operations leave masked elements out.
 
 They are lazy arrays like all others, and computed piece by piece. The result is a masked array of NumPy's.
 

@@ -90,7 +90,7 @@ def compute(
         that does not fit is refused; intermediate data that does not fit is stored in a temporary file.
     progress : bool or callable, default False
         Whether to draw a progress bar (tqdm's, if it is installed), or a function that is called with
-        ``(done, total)`` in per cent.
+        ``(done, total)`` in per cent, or on a cluster in tasks.
     engine : str, distributed.Client or Pool, optional
         The cluster or pool whose workers compute, such as ``"dask://host:port"``. By default the one on
         which an input was persisted, or else that of :func:`coterie.use_engine`.
