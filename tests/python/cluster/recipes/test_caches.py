@@ -161,6 +161,25 @@ def test_a_method_is_invalidated_with_or_without_its_instance(client: Client) ->
     )
 
 
+def test_a_class_method_never_takes_an_argument_for_its_class(client: Client) -> None:
+    prices = iter([3, 4])
+
+    class Shop:
+        @classmethod
+        @client.cached("prices", ttl=600, ignore=["cls"])
+        def price(cls, _article: str = "coffee") -> int:
+            return next(prices)
+
+    assert Shop.price("tea") == Shop.price("tea") == 3
+    if sys.version_info >= (3, 13):
+        with pytest.raises(TypeError, match=r"Shop\.price\.invalidate needs the class as its first argument"):
+            Shop.price.invalidate("tea")
+    else:
+        Shop.price.invalidate("tea")
+    Shop.price.invalidate(Shop, "tea")
+    assert Shop.price("tea") == 4
+
+
 @pytest.mark.slow
 def test_cached_methods_can_be_pickled_and_be_part_of_a_pydantic_model(
     client: Client, monkeypatch: pytest.MonkeyPatch

@@ -298,7 +298,16 @@ class Method:
 
     def __init__(self, call: Any) -> None:
         functools.update_wrapper(self, call)
+        del vars(self)["invalidate"]
         self._call = call
+
+    def invalidate(self, /, *args: object, **named: object) -> object:
+        """Delete a result of a static method or, since Python 3.13, of a class method, whose class is unknown here."""
+        first = next(iter(inspect.signature(self._call).parameters), None)
+        if first == "cls" and args and not isinstance(args[0], type | None):
+            name = self._call.__qualname__
+            raise TypeError(f"{name}.invalidate needs the class as its first argument, and not {args[0]!r}")
+        return self._call.invalidate(*args, **named)
 
     def __get__(self, instance: object, _owner: type | None = None) -> object:
         if instance is None:
