@@ -233,9 +233,9 @@ def run_restore(args: argparse.Namespace) -> None:
             full, args.data_dir, args.cluster, args.name, peers, args.quota, start
         )
     record.add(args.name, revision)
-    print(
-        f"{args.data_dir} is ready: start the member {args.name!r} with it. The store begins at revision {revision}"
-    )
+    is_local = args.name == "local" and not peers
+    step = f"connect to local:{args.data_dir}" if is_local else f"start the member {args.name!r} with it"
+    print(f"{args.data_dir} is ready: {step}. The store begins at revision {revision}")
     print(_describe_omissions(expired, expiring))
     if len(peers) > 1:
         print(

@@ -23,7 +23,7 @@ With --json, each finding has one of these faults:
   hangs or is suspended, or its machine cannot be reached.
 - replaced: A member does not answer, and another member answers at its address.
 - loopback name: A member on this machine listens only on 127.0.1.1, because /etc/hosts maps its name to that.
-- disk full: A member is not running, and its disk has no free space.
+- disk full, log lost: A member is not running, and its disk has no free space, or its write-ahead log is missing.
 - leader unreachable: The members follow a leader that this client cannot reach.
 - no leader: This client reaches a majority, but those members cannot reach each other.
 - no majority: The members look healthy, but no majority confirmed the leader in time. The machines are
@@ -34,7 +34,8 @@ With --json, each finding has one of these faults:
   detection can take 12 seconds.
 - slow disk, hanging disk: A member's last three syncs each took more than 0.2 seconds, or one sync has been
   running for 2 seconds. These findings appear and clear only while the cluster has writes.
-- not formed: A new member is waiting for its peers.
+- not formed, not joined: An empty member is waiting for its peers, or to join their cluster.
+- majority lost: Half or more of the voters run with empty directories.
 - separate clusters: A member belongs to another cluster. It may have the only copy of some writes.
 - removed: A removed member is still running.
 - changed address: The cluster looks for a member at its old address.

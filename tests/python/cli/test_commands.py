@@ -347,6 +347,19 @@ def test_a_restore_reads_the_variables_of_the_member(
     assert "the quota is 4,000" in warnings.getvalue()
 
 
+def test_a_restore_for_a_local_directory_prints_its_address(run: Run, tmp_path: Path) -> None:
+    run("backup", backup := str(tmp_path / "backup"))
+    printed = run("restore", backup, "--name", "local", "--data-dir", str(tmp_path / "store"))
+    assert f"connect to local:{tmp_path / 'store'}." in printed
+
+
+@pytest.mark.parametrize("command", ["doctor", "logs", "dashboard"])
+def test_the_address_of_another_backend_is_not_examined(
+    run: Run, member: coterie.Member, command: str
+) -> None:
+    assert "redis:// has none of Coterie's members" in run(command, f"redis://{member.address}", status=1)
+
+
 def test_a_stuck_lock_is_found_and_freed(
     run: Run, member: coterie.Member, monkeypatch: pytest.MonkeyPatch
 ) -> None:

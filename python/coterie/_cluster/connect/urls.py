@@ -162,6 +162,8 @@ def member_addresses(url: str) -> list[str]:
     """Return ``host:port`` of each member in the address of a cluster."""
     if (directory := LocalDirectory.of(url)) is not None:
         return directory.member_addresses()
+    if (scheme := str(url).partition("://")[0]) in _BACKENDS:
+        raise wrong_address(url, _FORM, f"{scheme}:// has none of Coterie's members")
     address = Address.of(url, _FORM, 7433)
     if address.user is not None:
         raise wrong_address(url, _FORM, "members have no user accounts: use `secret` or `tls`")

@@ -24,6 +24,7 @@ import pytest
 import coterie
 from coterie import _coterie
 from coterie.__main__ import main
+from coterie._cli import doctor as doctor_command
 from coterie._cluster.operations import certificates, examination
 from faults import small_disk
 from proxy import CLIENT, Link, Proxy
@@ -174,6 +175,8 @@ def run(words: list[str]) -> dict[str, Any]:
 
 
 def faults(diagnosis: dict[str, Any]) -> list[tuple[str, str | None]]:
+    listed = ", ".join(re.findall(r"^- (.+?):", doctor_command._HELP, re.MULTILINE)).split(", ")
+    assert {finding["fault"] for finding in diagnosis["findings"]} <= set(listed), "--help lists every fault"
     return [(finding["fault"], finding["member"]) for finding in diagnosis["findings"]]
 
 
