@@ -175,7 +175,9 @@ class Orders(Base):
 
 
 @pytest.mark.parametrize("owner", ["Orders", "Base", "type(self)", "self.__class__"])
-@pytest.mark.parametrize("change", ["last += 1", "_last += 1", "last = self.last + 1"])
+@pytest.mark.parametrize(
+    "change", ["last += 1", "_last += 1", "last = self.last + 1", "last = 1 if self else 2"]
+)
 def test_an_assignment_to_a_class_attribute_is_refused(client, release, owner, change):
     app = release(ORDERS.format(f"{owner}.{change}"))
     with pytest.raises(coterie.ConfigError, match="last', which is not stored"):
@@ -192,9 +194,12 @@ def test_an_assignment_to_a_class_attribute_is_refused(client, release, owner, c
         "self.last = Orders.last + 1",
         "self.line.size += type(self).last; self.last = 1",
         "Orders._cache = self.last = 1",
+        "if not Orders.last: Orders.table = [1]; Orders.last = 1",
+        "if not hasattr(self, 'table'): type(self).table = [1]; self.last = self.table[0]",
+        "Orders.table = getattr(Orders, 'table', None) or [1]; self.last = 1",
     ],
 )
-def test_a_class_attribute_may_be_a_default_a_constant_or_a_private_cache(client, release, statement):
+def test_a_class_attribute_may_be_a_default_a_constant_or_a_cache(client, release, statement):
     orders = client.object("orders", release(ORDERS.format(statement)).Orders)
     orders.add()
     assert orders.last == 1

@@ -180,6 +180,18 @@ def test_a_class_method_never_takes_an_argument_for_its_class(client: Client) ->
     assert Shop.price("tea") == 4
 
 
+def test_a_static_method_may_have_a_parameter_named_cls(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    module = types.ModuleType("labels")
+    monkeypatch.setitem(sys.modules, "labels", module)
+    vars(module).update(cached=client.cached("counts", ttl=600), counts=iter([3, 4]))
+    exec("class Labels:\n @staticmethod\n @cached\n def count(cls): return next(counts)", vars(module))
+    assert module.Labels.count("cat") == 3
+    module.Labels.count.invalidate("cat")
+    assert module.Labels.count("cat") == 4
+
+
 @pytest.mark.slow
 def test_cached_methods_can_be_pickled_and_be_part_of_a_pydantic_model(
     client: Client, monkeypatch: pytest.MonkeyPatch

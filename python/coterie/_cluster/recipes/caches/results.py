@@ -304,7 +304,7 @@ class Method:
     def invalidate(self, /, *args: object, **named: object) -> object:
         """Delete a result of a static method or, since Python 3.13, of a class method, whose class is unknown here."""
         first = next(iter(inspect.signature(self._call).parameters), None)
-        if first == "cls" and args and not isinstance(args[0], type | None):
+        if first == "cls" and args and not isinstance(args[0], type | None) and not self._is_static():
             name = self._call.__qualname__
             raise TypeError(f"{name}.invalidate needs the class as its first argument, and not {args[0]!r}")
         return self._call.invalidate(*args, **named)
@@ -334,11 +334,14 @@ class Method:
         return hash(self._call)
 
     def __reduce__(self) -> str | tuple[object, ...]:
-        # Pickle by name if the name resolves to this object, as for a static method. Otherwise pickle the function.
+        return self._call.__qualname__ if self._is_static() else (Method, (self._call,))
+
+    def _is_static(self) -> bool:
+        """Return whether the function's name resolves to this object, as that of a static method does."""
         target: object = inspect.getmodule(self._call)
         for name in self._call.__qualname__.split("."):
             target = getattr(target, name, None)
-        return self._call.__qualname__ if target is self else (Method, (self._call,))
+        return target is self
 
 
 def heir_of(client: _Client) -> _Client:

@@ -57,14 +57,38 @@ def mutated_attributes(kind: type, method: str) -> set[str]:
 
 @functools.cache
 def assigned_class_attributes(kind: type, method: str) -> set[str]:
-    """Return the attributes that a method assigns on its class. Private ones may be caches, except with ``+=``."""
+    """Return the attributes that a method assigns on its class, unless they may be caches.
+
+    Caches are private, or are filled after a test such as ``if Shop.table is None``. They are never changed by ``+=``.
+    """
     if (function := _function(kind, method)) is None:
         return set()
-    steps = (step for step in dis.get_instructions(function) if step.opname not in _NEUTRAL)
-    code = "".join(f"{step.opname} {step.argval};" for step in steps)
-    names = "|".join(re.escape(base.__name__) for base in kind.__mro__)
-    owner = rf"LOAD_(?:GLOBAL|DEREF) (?:{names})|LOAD_ATTR __class__|LOAD_GLOBAL type;LOAD_\w+ \w+;CALL 1"
-    return set(re.findall(rf"(?:{owner});(?:STORE_ATTR (?!_)|COPY 1;LOAD_ATTR )(\w+)", code))
+    steps = [step for step in dis.get_instructions(function) if step.opname not in _NEUTRAL]
+    assigned, augmented, read, tested = set[str](), set[str](), set[str](), set[str]()
+    fills_cache = False
+    for at, step in enumerate(steps):
+        if "_IF_" in step.opname:
+            tested |= read
+        elif step.opname == "STORE_ATTR" and _loads_class(steps, at - 1, kind):
+            assigned.add(step.argval)
+            fills_cache |= step.argval in tested
+        elif step.opname == "LOAD_ATTR" and steps[at - 1].opname == "COPY":
+            # ``+=`` copies the owner on the stack, to read the attribute and then assign it.
+            if _loads_class(steps, at - 2, kind):
+                augmented.add(step.argval)
+        elif step.opname in ("LOAD_ATTR", "LOAD_CONST") and isinstance(step.argval, str):
+            read.add(step.argval)
+    return augmented | {name for name in assigned if not (fills_cache or name.startswith("_"))}
+
+
+def _loads_class(steps: list[dis.Instruction], at: int, kind: type) -> bool:
+    """Return whether a step ends an expression such as ``Shop``, ``self.__class__`` or ``type(self)``."""
+    step = steps[at]
+    if step.opname in ("LOAD_GLOBAL", "LOAD_DEREF"):
+        return step.argval in ("__class__", *(base.__name__ for base in kind.__mro__))
+    if step.opname == "CALL":
+        return (steps[at - 2].opname, steps[at - 2].argval, step.arg) == ("LOAD_GLOBAL", "type", 1)
+    return (step.opname, step.argval) == ("LOAD_ATTR", "__class__")
 
 
 def _function(kind: type, method: str) -> FunctionType | None:
