@@ -11,6 +11,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
+from multiprocessing.pool import MaybeEncodingError
 from pathlib import Path
 from typing import Any
 
@@ -77,6 +78,16 @@ def test_large_arrays_come_back_writable(pool: coterie.Pool) -> None:
     doubled += 1
     assert doubled[-1] == 599_999
     assert pool.map(lambda at: array[at], [0, 299_999]) == [0, 299_999]
+
+
+def test_only_one_chunk_may_draw_from_a_closure(pool: coterie.Pool) -> None:
+    rng = np.random.default_rng(1)
+    with pytest.raises(coterie.ConfigError, match="same random numbers"):
+        pool.map(lambda _: rng.random(), range(2), chunksize=1)
+    with pytest.raises(MaybeEncodingError, match="result: '<generator"):
+        pool.map(lambda size: (each for each in rng.random(size)), [1])
+    [drawn] = pool.map(lambda size: rng.random(size), [300_000])  # noqa: PLW0108 - the closure is under test
+    np.testing.assert_array_equal(drawn, rng.random(300_000))
 
 
 def test_arrays_are_computed_there(pool: coterie.Pool) -> None:

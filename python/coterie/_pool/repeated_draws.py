@@ -28,6 +28,9 @@ class Drawn(NamedTuple):
     result: object
     generators: dict[int, str]
 
+    def __repr__(self) -> str:
+        return repr(self.result)  # for the error about a result that cannot be pickled
+
 
 class ReportingFunction:
     """A map's function, and the generators that it holds. Both are pickled together, so each copy watches its own."""
