@@ -671,7 +671,7 @@ fn owners_in_parallel(ring: &dyn Ring, keys: &[RingKey<'_>], owners: &mut [u32])
 }
 
 fn empty() -> PyErr {
-    EmptyRingError::new_err("the ring has no nodes; add one with add_node")
+    EmptyRingError::new_err("the ring has no nodes; add one with add_node, or register one with its service")
 }
 
 fn without_numpy(py: Python<'_>, cause: PyErr) -> PyErr {

@@ -288,8 +288,8 @@ impl SharedBalancer {
             texts.push(format!("{}: {refusal}", safe_repr(backend.bind(py))?));
             reasons.set_item(backend, refusal.to_string())?;
         }
-        let empty =
-            "the balancer has none; add one with add(), or in a subclass call super().__init__(backends)";
+        let empty = "the balancer has none; add one with add(), register one with its service, \
+                     or in a subclass call super().__init__(backends)";
         let why = if texts.is_empty() { empty } else { &texts.join("; ") };
         let message = format!("no backend may take the request: {why}");
         Ok(errors::with_fields::<NoBackendError>(py, &message, |fields| fields.set_item("reasons", reasons)))
