@@ -399,7 +399,11 @@ def test_a_feature_that_a_backend_lacks_is_refused_with_a_reason(connect: Connec
             client.kv.transaction().get("a").commit,
             lambda: client.watch("x").close(),
         ],
-        "`client.status()`, `client.members`": [client.status, lambda: list(client.members)],
+        "`client.status()`, `client.members`, `client.locks()`": [
+            client.status,
+            lambda: list(client.members),
+            client.locks,
+        ],
         "semaphores, read-write locks": [
             client.semaphore("s", 2).acquire,
             client.rwlock("t").reading().acquire,
