@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import subprocess
 import sys
 import time
@@ -70,8 +71,9 @@ def test_one_worker_of_a_web_server_leads_and_another_one_takes_its_place(
 def test_three_processes_share_settings_and_one_comes_back(tmp_path: Path, method: str) -> None:
     source = read_example("settings.py", method)
     with contextlib.ExitStack() as stack:
-        for port, free in zip(("7101", "7102", "7103"), free_ports(3), strict=True):
-            source = source.replace(port, str(free))
+        # All at once, because a free port such as 27102 contains another of the example's ports.
+        ports = dict(zip(("7101", "7102", "7103"), free_ports(3), strict=True))
+        source = re.sub("|".join(ports), lambda port: str(ports[port[0]]), source)
         (tmp_path / "settings.py").write_text(source, encoding="utf-8")
 
         def start(name: str) -> subprocess.Popen[str]:

@@ -410,10 +410,11 @@ def test_a_feature_that_a_backend_lacks_is_refused_with_a_reason(connect: Connec
             client.rwlock("u").writing().acquire,
         ],
     }
+    reason = "supports .*locks and elections, but not|only Coterie's members list their locks"
     for row, asks in calls.items():
         for ask in asks:
             if promised(url, row) == "refused":
-                with pytest.raises(coterie.RequestError, match=r"supports .*locks and elections, but not"):
+                with pytest.raises(coterie.RequestError, match=reason):
                     ask()
             else:
                 ask()
