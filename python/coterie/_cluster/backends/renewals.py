@@ -187,8 +187,10 @@ class Renewals(Background):
         self._check_process()
         with self._lock:
             self._held.add(hold)
-            # For speed, wake the thread only if this lock needs renewing before the thread's next wake-up.
-            if not self._ensure_thread() and hold.renew_at < self._wakes_at:
+            if self._ensure_thread():
+                # Keep the thread even if this lock is released at once, or each short lock would start a new one.
+                self._wakes_at = hold.renew_at
+            elif hold.renew_at < self._wakes_at:
                 self._news.set()
 
     def discard(self, hold: RenewedHold) -> bool:
