@@ -23,7 +23,8 @@ from coterie._cluster.recipes.objects import (
 )
 from coterie._cluster.recipes.objects.errors import CannotFollowError
 from coterie._cluster.recipes.objects.fingerprints import fingerprint_of
-from coterie._cluster.recipes.pickling.pickles import copy_of, dumps, loads, state_digest
+from coterie._cluster.recipes.pickling.copies import copy_of
+from coterie._cluster.recipes.pickling.pickles import dumps, loads, state_digest
 from coterie._cluster.recipes.pickling.shapes import ShapeError
 
 __all__ = ["ShapeError", "copy_of", "dumps", "fingerprint_of", "loads", "state_digest"]

@@ -17,7 +17,8 @@ from coterie._cluster.recipes.objects.methods import Arguments, Keywords
 from coterie._cluster.recipes.objects.object_copies import ObjectCopy
 from coterie._cluster.recipes.objects.outbox import Answer, Writer
 from coterie._cluster.recipes.objects.records import HEADER, Saved, Snapshot, latest_migration, migrations_to
-from coterie._cluster.recipes.objects.replicas import WHOLE, Replica
+from coterie._cluster.recipes.objects.replicas import Replica
+from coterie._cluster.recipes.objects.results import WHOLE
 from coterie._cluster.recipes.objects.snapshots import Progress
 from coterie.exceptions import (
     AuthError,

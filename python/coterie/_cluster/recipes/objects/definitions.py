@@ -20,7 +20,8 @@ from coterie._cluster.recipes.objects.methods import (
     is_method,
     pop_least,
 )
-from coterie._cluster.recipes.pickling.pickles import IMMUTABLE, state_digest
+from coterie._cluster.recipes.pickling.copies import IMMUTABLE
+from coterie._cluster.recipes.pickling.pickles import state_digest
 from coterie.exceptions import ConfigError, StoppedError
 
 

@@ -13,7 +13,7 @@ from coterie._cluster.recipes.objects.encoding import Call, CallCodec, Codec
 from coterie._cluster.recipes.objects.errors import DEPLOY, LOCAL_ERRORS, STORE_IT, CannotFollowError
 from coterie._cluster.recipes.objects.records import Snapshot, tag_of, unpacked, version_of
 from coterie._cluster.recipes.pickling import pickles
-from coterie._cluster.recipes.pickling.pickles import IMMUTABLE
+from coterie._cluster.recipes.pickling.copies import IMMUTABLE, copier_of
 from coterie._cluster.recipes.pickling.shapes import ShapeError, Unconverted, slots_of
 from coterie.exceptions import StoppedError
 
@@ -156,7 +156,7 @@ class Migration:
         if "sort" in methods:
             old = self._unmigrated
             values += state if old is None else self._before_migration(old, Unconverted())
-        return any(type(value) not in IMMUTABLE and pickles.copier_of(value) is None for value in values)
+        return any(type(value) not in IMMUTABLE and copier_of(value) is None for value in values)
 
     def add_calls(self, batch: bytes) -> int:
         """Add calls to the input for `migrate`, and return how many they are."""

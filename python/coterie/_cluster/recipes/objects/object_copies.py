@@ -15,7 +15,7 @@ from coterie._cluster.recipes.objects.logs import CallLog
 from coterie._cluster.recipes.objects.methods import Arguments, Keywords
 from coterie._cluster.recipes.objects.replicas import Replica
 from coterie._cluster.recipes.objects.snapshots import Progress
-from coterie._cluster.recipes.pickling.pickles import copy_of
+from coterie._cluster.recipes.pickling.copies import copy_of
 from coterie.exceptions import CoterieError
 
 

@@ -9,7 +9,6 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from coterie._cluster.recipes.counters import TALLIES, FrozenTally, Tally
-from coterie._cluster.recipes.objects.attributes import detach_error
 from coterie._cluster.recipes.objects.methods import (
     IN_PLACE,
     OPERATORS,
@@ -22,8 +21,8 @@ from coterie._cluster.recipes.objects.methods import (
     may_store,
 )
 from coterie._cluster.recipes.objects.pending import Pending
-from coterie._cluster.recipes.objects.replicas import WHOLE
-from coterie._cluster.recipes.pickling.pickles import IMMUTABLE
+from coterie._cluster.recipes.objects.results import WHOLE, detach_error
+from coterie._cluster.recipes.pickling.copies import IMMUTABLE
 from coterie.exceptions import ConfigError, StoppedError
 
 if TYPE_CHECKING:
@@ -222,7 +221,7 @@ def _reading(kind: type, name: str) -> Callable[..., object]:
                 raise
             if type(value) in IMMUTABLE:
                 return value
-            value = follower.replica.result_of_read(value, name, args)
+            value = follower.replica.for_caller(value, name, args)
         return self if value is WHOLE else value
 
     def get(self: Proxy, key: object, default: object = None, /) -> object:

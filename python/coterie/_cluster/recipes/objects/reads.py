@@ -8,7 +8,7 @@ from types import MemberDescriptorType
 from coterie._cluster.recipes.objects.methods import Arguments, Keywords, class_attribute
 from coterie._cluster.recipes.objects.positions import Position
 from coterie._cluster.recipes.objects.replicas import Replica
-from coterie._cluster.recipes.pickling.pickles import IMMUTABLE, copier_of, copy_of
+from coterie._cluster.recipes.pickling.copies import IMMUTABLE, copier_of, copy_of
 
 
 class Items(dict[object, object]):

@@ -3,19 +3,13 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, ValuesView
-from itertools import chain
-from typing import Any, Final, NamedTuple
+import io
+import pickle
+from collections.abc import Callable, Container, Iterator
+from typing import Any, NamedTuple
 
 from coterie._cluster.client.arguments import applying, refused, whole_number
-from coterie._cluster.recipes.objects.attributes import (
-    attributes_of,
-    class_containers,
-    detach_error,
-    detached,
-    owner_of,
-    read_only,
-)
+from coterie._cluster.recipes.objects.attributes import attributes_of, class_containers
 from coterie._cluster.recipes.objects.definitions import Definition
 from coterie._cluster.recipes.objects.determinism import (
     assigned_class_attributes,
@@ -25,22 +19,11 @@ from coterie._cluster.recipes.objects.determinism import (
 from coterie._cluster.recipes.objects.encoding import CODECS, Call, CallCodec, Codec
 from coterie._cluster.recipes.objects.errors import DEPLOY, LOCAL_ERRORS, CannotFollowError
 from coterie._cluster.recipes.objects.histories import History
-from coterie._cluster.recipes.objects.methods import Arguments, Keywords, is_marked, is_method
+from coterie._cluster.recipes.objects.methods import Arguments, Keywords, is_marked
 from coterie._cluster.recipes.objects.migrations import Migration
 from coterie._cluster.recipes.objects.records import Snapshot, tag_of, unpacked, version_of
-from coterie._cluster.recipes.pickling.pickles import IMMUTABLE, copy_of
-from coterie._cluster.recipes.pickling.read_only import is_aliased, is_read_only, parts_of
+from coterie._cluster.recipes.objects.results import Items, detach_error, for_caller
 from coterie.exceptions import ConfigError, StoppedError, UnknownOutcomeError
-
-#: A sentinel that is used in place of a method's result when the method returns the whole state.
-WHOLE: Final = object()
-# The methods whose results are the caller's to change.
-_PLAIN_RESULTS: Final = frozenset({"copy", "pop", "popitem", "popleft"})
-# The methods of built-in containers that return a new container.
-_NEW_CONTAINERS: Final = frozenset(
-    {"difference", "intersection", "most_common", "symmetric_difference", "union"}
-    | {f"__{side}{name}__" for name in ("add", "sub", "mul", "and", "or", "xor") for side in ("", "r")}
-)
 
 
 class Outcome(NamedTuple):
@@ -48,10 +31,6 @@ class Outcome(NamedTuple):
 
     value: object
     error: BaseException | None
-
-
-class _Items(list[object]):
-    """The items of an iterator that a method has returned."""
 
 
 class Replica:
@@ -78,8 +57,6 @@ class Replica:
         self.name = name
         self._checks_methods = check_methods
         self.state = factory()
-        if any(map(is_read_only, parts_of([self.state])[0])):  # the factory has read another shared object
-            self.state = copy_of(self.state)
         self.definition = Definition(name, factory, self.state, version)
         self.kind = self.definition.kind
         self.codec = Codec(codec, self.kind)
@@ -96,6 +73,7 @@ class Replica:
             raise ConfigError(
                 f"a {self.kind.__name__} cannot be shared with codec={codec!r}, which does not store all of it"
             )
+        self.state = reloaded  # it has no read-only parts, even if the factory has read another shared object
 
     def check_kind(self, name: str) -> None:
         """Raise `ConfigError` if other processes share another kind of object under this name."""
@@ -190,7 +168,7 @@ class Replica:
             value = self.definition.call(self.state, method, args, named)
             # Consume iterators right away, because a generator's body runs only when it is iterated, and it must run in
             # every process.
-            return Outcome(_Items(value) if isinstance(value, Iterator) else value, None)
+            return Outcome(Items(value) if isinstance(value, Iterator) else value, None)
         except BaseException as error:  # noqa: BLE001 - every process gets this error, and the calling process raises it
             return Outcome(None, error)
         finally:
@@ -198,22 +176,14 @@ class Replica:
 
     def _outside(self, outcome: Outcome, call: Call, sizes: dict[str, int]) -> Outcome:
         """Prepare an outcome for its caller. `sizes` are those of the class's containers before the call."""
-        method, args, named = call
+        method, args, _ = call
         if outcome.error is not None:
             detach_error(outcome.error)
         try:
             if sizes:  # `check_change` does not see the functions that a method calls
                 resized = {name for name, size in sizes.items() if len(self._class_containers[name]) != size}
                 self._check_class_containers(method, resized)
-            if type(outcome.value) in IMMUTABLE:
-                return outcome
-            if outcome.value is self.state:
-                return Outcome(WHOLE, None)
-            # A value that the object no longer holds, or has never held, is the caller's to change.
-            is_plain = method in _PLAIN_RESULTS or not is_aliased(
-                outcome, map(id, chain(args, named.values()))
-            )
-            return Outcome(self.outside(outcome.value, method, is_plain=is_plain), outcome.error)
+            return Outcome(self.for_caller(outcome.value, method, args), outcome.error)
         except StoppedError as error:  # A `StoppedError` would wrongly imply that the call had no effect.
             message = f"the call has taken effect in {self.name!r}, but its result is lost: {error}"
             return Outcome(None, UnknownOutcomeError(message))
@@ -272,46 +242,18 @@ class Replica:
         if is_marked(self.kind, name):
             self.history.note_read(self.state, name)
         try:
-            return self.result_of_read(self.definition.call(self.state, name, args, named), name, args)
+            return self.for_caller(self.definition.call(self.state, name, args, named), name, args)
         except Exception as error:
             detach_error(error)
             raise
 
-    def result_of_read(self, value: object, name: str, args: Arguments) -> object:
-        """Return the result of a read as `outside` does. A new container, such as a slice, is the caller's to change."""
-        result = self.outside(value, name, is_plain=name == "copy")
-        is_new = name in _NEW_CONTAINERS or (name == "__getitem__" and type(args[0]) is slice)
-        if is_new and is_read_only(result) and not is_marked(self.kind, name):
-            return type(value)(result)  # type: ignore[call-arg] # its elements stay read-only
-        return result
+    def for_caller(self, value: object, name: str, args: Arguments) -> object:
+        """Return the result of a method or an attribute as its caller gets it."""
+        return for_caller(
+            value, self.state, name, args, None if self.definition.is_built_in else self._held_ids
+        )
 
-    def outside(self, value: object, name: str, *, is_plain: bool) -> object:
-        """Return a copy of a part of the state, which is read-only unless `is_plain`.
-
-        `name` is the method or attribute that produced `value`. If `value` is the whole state, the result is `WHOLE`,
-        because the caller already has a shared object for it.
-        """
-        if type(value) in IMMUTABLE or value is NotImplemented:
-            return value
-        if value is self.state:
-            return WHOLE
-        if isinstance(value, Iterator | _Items):
-            # Copy the items now. Otherwise the iterator would read the state later, while other commands change it.
-            return iter(copy_of(list(value), read_only=not is_plain))
-        if isinstance(value, (KeysView, ItemsView, ValuesView)):
-            return _view_of(value)
-        if not callable(value):
-            return copy_of(value, read_only=not is_plain)
-        function = detached(value, self.state)
-        # A bound method that comes from an attribute or a property could be mistaken for a method of the shared object.
-        is_disguised = owner_of(function) is not None and not is_method(self.kind, name)
-        return read_only(function, name) if is_disguised else function
-
-
-def _view_of(view: Iterable[Any]) -> object:
-    """Return the same kind of dict view, backed by a copy of the data."""
-    # The views of a dict cannot be copied, and a list would lack their set operations.
-    parts = copy_of(list(view), read_only=True)
-    if isinstance(view, KeysView):
-        return dict.fromkeys(parts).keys()
-    return dict(parts).items() if isinstance(view, ItemsView) else dict(enumerate(parts)).values()
+    def _held_ids(self) -> Container[int]:
+        pickler = pickle.Pickler(io.BytesIO())
+        pickler.dump(self.state)
+        return pickler.memo.copy()
