@@ -27,8 +27,11 @@ import tarfile
 import tempfile
 import time
 from collections.abc import Callable
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
+from uuid import UUID
 
 import numpy as np
 
@@ -83,6 +86,25 @@ class Cents:
 
 def to_cents(account: Cents, _version: int) -> None:
     account.cents = 100 * vars(account).pop("euros")
+
+
+# A cached result belongs to the module and the name of its function.
+
+
+def echo(*args: object, **named: object) -> object:
+    return ["recorded", args, named]
+
+
+def page(path: str, session: int) -> object:
+    return ["recorded", path, session]
+
+
+def price(_article: str) -> int:
+    return 3
+
+
+def stock(_article: str) -> int:
+    return 100
 
 
 # Members
@@ -156,7 +178,7 @@ def write_second_half(client: Client) -> WorkItem:
     with client.object("account", Cents, version=1, migrate=to_cents) as cents:
         cents.deposit(50)
 
-    cached = client.cached("results", ttl=CENTURY)(lambda *args, **named: ["recorded", args, named])
+    cached = client.cached("results", ttl=CENTURY)(echo)
     cached(3)
     cached("text", (1.5, None), options={"b": {2, 1}, "a": b"x"})
     with client.lock("printer") as lock:
@@ -231,7 +253,7 @@ def write_since_format_6(client: Client, url: str, secret: Path, home: str) -> N
     client.kv.put_many({f"new/{home}/batch/{number:02}": str(number) for number in range(20)})
     asyncio.run(put_together(url, secret, home))
     cache = client.cached(f"{home} pages", ttl=CENTURY, budget="1 MiB", ignore=["session"])
-    cache(lambda path, session: ["recorded", path, session])("/cart", session=1)
+    cache(page)("/cart", session=1)
 
 
 def write_since_format_8(client: Client, home: str) -> None:
@@ -252,6 +274,67 @@ def write_since_format_9(client: Client, home: str) -> None:
     tasks = Tasks(f"{home} priorities", client)
     tasks.task(add).enqueue("ordinary", " job")
     tasks.task(add, name="add first", priority=-1).enqueue("urgent", " job")
+
+
+def identity(value: object) -> object:
+    return value
+
+
+def write_typed_jobs(client: Client, home: str) -> None:
+    """Leave jobs whose values are not plain JSON: one done, one waiting, and one that is due at a given time."""
+    value = (
+        {7: {"a"}, None: frozenset([1])},
+        b"\xff",
+        UUID(int=1),
+        Decimal("1.50"),
+        [date(2020, 1, 2), datetime(2020, 1, 2, 3, tzinfo=UTC), timedelta(days=1)],
+    )
+    tasks = Tasks(f"{home} types", client, result_ttl=CENTURY / 2)
+    task = tasks.task(identity, retry_delays=[1, 60])
+    jobs = {"done": task.enqueue(value)}
+    tasks.work(concurrency=1, burst=True)
+    jobs["waiting"] = task.enqueue(value)
+    jobs["later"] = task.options(at=datetime(2100, 1, 1, tzinfo=UTC)).enqueue(value)
+    client.kv.put(f"new/{home}/typed job ids", json.dumps({name: job.id for name, job in jobs.items()}))
+
+
+def write_parked_jobs(client: Client, home: str) -> None:
+    """Leave two jobs of a paused task, and two of a task that has used up its rate limit."""
+    tasks = Tasks(f"{home} parked", client, result_ttl=CENTURY / 2)
+    paused = tasks.task(add, name="paused")
+    limited = tasks.task(add, name="limited", rate=1, per=CENTURY / 2)
+    jobs = [paused.enqueue("paused ", "1")]
+    paused.pause()
+    jobs += [paused.enqueue("paused ", "2"), *(limited.enqueue("limited ", number) for number in "012")]
+    tasks.work(concurrency=1, burst=True)
+    assert [job.status() for job in jobs] == ["waiting", "waiting", "done", "waiting", "waiting"]
+    assert client.kv.count(f"coterie/queue/{home}%20parked/parked/") == 4
+    client.kv.put(f"new/{home}/parked job ids", json.dumps([job.id for job in jobs]))
+
+
+def write_rate_limits(client: Client, url: str, secret: Path, home: str) -> None:
+    """Use three units of five: of a rate limit, and of both kinds of window of the package `limits`."""
+    import limits  # noqa: PLC0415 - tests load this script also without the package
+
+    from coterie.limits import CoterieStorage  # noqa: PLC0415 - as above
+
+    logins = client.rate_limit(f"{home} logins", 5, per=CENTURY / 2)
+    assert logins.try_acquire("ann")
+    assert logins.try_acquire("ann", cost=2)
+    storage = CoterieStorage(f"coterie+{url}", key_prefix=home, secret=secret, timeout=60)
+    with storage.storage:
+        for name in ("fixed-window", "moving-window"):
+            limiter = limits.strategies.STRATEGIES[name](storage)
+            assert limiter.hit(limits.parse("5 per 50 years"), name, cost=3)
+
+
+def write_since_format_10(client: Client, url: str, secret: Path, home: str) -> None:
+    """Leave what is new in 0.10.0: rate limits, typed and parked jobs, and two cached functions of one name."""
+    write_rate_limits(client, url, secret, home)
+    write_typed_jobs(client, home)
+    write_parked_jobs(client, home)
+    for function in (price, stock):
+        client.cached(f"{home} shop", ttl=CENTURY)(function)("tea")
 
 
 def write_django_cache(url: str) -> None:
@@ -315,6 +398,7 @@ def record_cluster(root: Path) -> None:
         write_since_format_6(client, cluster.url, secret_file, "snapshot")
         write_since_format_8(client, "snapshot")
         write_since_format_9(client, "snapshot")
+        write_since_format_10(client, cluster.url, secret_file, "snapshot")
         caller = multiprocessing.get_context("spawn").Process(
             target=call_and_die, args=(cluster.url, secret_file)
         )
@@ -332,6 +416,7 @@ def record_cluster(root: Path) -> None:
                 write_since_format_6(client, cluster.url, secret_file, "log")
                 write_since_format_8(client, "log")
                 write_since_format_9(client, "log")
+                write_since_format_10(client, cluster.url, secret_file, "log")
                 command("backup", cluster.url, root / "full.backup", *secret)
                 since = ["--since", root / "base.backup"]
                 command("backup", cluster.url, root / "differential.backup", *since, *secret)
@@ -365,6 +450,7 @@ def write_local(directory: Path) -> None:
         write_since_format_6(client, url, secret, home)
         write_since_format_8(client, home)
         write_since_format_9(client, home)
+        write_since_format_10(client, url, secret, home)
     write_django_cache(url)
     client.lock("held", ttl=1).acquire()
     os._exit(0)
@@ -407,9 +493,10 @@ NOT_PICKLED = {
     "coterie.balance.httpx": "AsyncTransport Transport",
     "coterie.balance.requests": "Adapter",
     "coterie.check": "Model Recorder Recording Verdict",
-    "coterie.client": "Client ClusterBarrier Election KeyLease KeyValue Lock Lost Members Mirror RLock RWLock Roles "
-    "Semaphore Service SharedObject Transaction Watch WorkItem WorkQueue",
+    "coterie.client": "Client ClusterBarrier Election KeyLease KeyValue Lock Lost Members Mirror RLock RWLock "
+    "RateLimit Roles Semaphore Service SharedObject Transaction Watch WorkItem WorkQueue",
     "coterie.django": "Cache",
+    "coterie.limits": "*",
     "coterie.metrics": "MetricsServer",
     "coterie.raft": "Node answers.Answer errors.Error events.Event messages.Message records.Record requests.Request",
     "coterie.ring": "Ring",
@@ -430,7 +517,7 @@ _SAMPLES = {
     "str": "'text'",
     "Collection[str]": "('put', 'get')",
     "HardState": "coterie.raft.records.HardState(2, 1)",
-    "Heartbeat": "coterie.raft.messages.Beat(4, 0.5)",
+    "Heartbeat": "coterie.raft.messages.Heartbeat(4, 0.5)",
     "Links": "coterie.sim.Links(1, 2)",
     "Mapping[str, Any]": "{'term': 2}",
     "Membership": _MEMBERSHIP,
@@ -460,6 +547,7 @@ VALUES = [
     "coterie.client.Leader(b'host', 4, b'key')",
     "coterie.client.LockInfo(b'printer', 'lock', True, 4, 'host', 5, 1.5, b'key')",
     "coterie.client.MemberInfo(7, 'a', 'a.example:7433', 1, True)",
+    "coterie.client.RateDecision(False, 2, 0.5, 1.5)",
     "coterie.client.Rights((b'r',), (b'w',), (b'l',), False)",
     "coterie.client.Status(1, 2, 'a', 'leader', 3, 2, 4, 5, 6, 7, 8, 9, 10, 11, 12, False)",
     "coterie.Outcome(3, 'result')",
@@ -498,6 +586,8 @@ def sample(kind: type, name: str) -> str | None:
     """Return an expression that sets all fields of an exception, or of a dataclass of a protocol."""
     if kind is Postpone:
         return f"{name}(30)"
+    if kind is coterie.UndeliveredDecisionError:
+        return f"{name}('message', committed=False, participants=['a'])"
     if issubclass(kind, Warning):
         return f"{name}('message')"
     if issubclass(kind, BaseException):

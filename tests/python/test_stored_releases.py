@@ -21,9 +21,12 @@ import re
 import shutil
 import tarfile
 import warnings
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
 from importlib import import_module
 from pathlib import Path
 from urllib.parse import quote
+from uuid import UUID
 
 import numpy as np
 import pytest
@@ -121,6 +124,14 @@ RELEASES = [
         format_6=(3, 668, 670, 2067),
         local=(3, 577, 579, 1979),
     ),
+    Release(
+        "0.10.0",
+        (5, 733, 735, 2134),
+        None,
+        "line 2285 has the hash 0b24e79b0dbb66917ee26e1cd17246f0ac7232cdfc579d747a23353439fa88a4",
+        pickled_values=162,
+        local=(3, 574, 576, 1976),
+    ),
 ]
 
 
@@ -144,6 +155,12 @@ class Bank:
     @reads
     def balance(self, name):
         return self.accounts[name]
+
+
+def as_recorded(function):
+    """Move a function into the recording program, because a cached result belongs to a module and a name."""
+    function.__module__, function.__qualname__ = "record_release", function.__name__
+    return function
 
 
 def command(*arguments) -> str:
@@ -362,7 +379,10 @@ def test_a_queue_has_its_items_in_order_with_their_tries_delays_and_failures(ope
 
 @pytest.mark.slow
 def test_cached_results_are_found_by_their_arguments(opened):
-    cached = opened.client.cached("results", ttl=CENTURY)(lambda *args, **named: ["new", args, named])
+    def echo(*args, **named):
+        return ["new", args, named]
+
+    cached = opened.client.cached("results", ttl=CENTURY)(as_recorded(echo))
     options = {"b": {2, 1}, "a": b"x"}
     assert cached(3) == ["recorded", (3,), {}]
     assert cached("text", (1.5, None), options=options) == [
@@ -690,7 +710,9 @@ def test_a_hasher_for_memcached_has_the_same_servers(recorded):
 
 since_format_6 = pytest.mark.parametrize(
     "opened",
-    cases((release, source) for release, source in SOURCES if release.format_6 and source != "format 3"),
+    cases(
+        (release, source) for release, source in SOURCES if release in RELEASES[2:] and source != "format 3"
+    ),
     indirect=True,
     scope="module",
 )
@@ -724,8 +746,12 @@ def test_a_key_keeps_its_time_to_live_until_it_is_written_again(opened, home):
 
 @pytest.mark.slow
 @pytest.mark.ci
-@pytest.mark.parametrize(("members", "directory"), [(3, "cluster"), (1, "format-6")])
-@pytest.mark.parametrize("recorded", RELEASES[2:], ids=lambda release: release.version)
+@pytest.mark.parametrize(
+    ("recorded", "members", "directory"),
+    [(release, 3, "cluster") for release in RELEASES[2:]]
+    + [(release, 1, "format-6") for release in RELEASES if release.format_6],
+    ids=lambda value: getattr(value, "version", None),
+)
 def test_a_key_that_a_release_has_written_expires(recorded, members, directory, tmp_path):
     with started(members, unpack(recorded, tmp_path) / directory) as (_, client):
         revision = int(client.kv["new/revision of brief"])
@@ -805,8 +831,11 @@ def test_a_periodic_task_runs_again_only_in_a_later_period(opened, home):
 @since_format_6
 @in_snapshot_and_log
 def test_a_cached_result_is_found_without_its_ignored_argument(opened, home):
-    cache = opened.client.cached(f"{home} pages", ttl=CENTURY, budget="1 MiB", ignore=["session"])
-    page = cache(lambda path, session: ["new", path, session])
+    @opened.client.cached(f"{home} pages", ttl=CENTURY, budget="1 MiB", ignore=["session"])
+    @as_recorded
+    def page(path, session):
+        return ["new", path, session]
+
     assert page("/cart", session=2) == ["recorded", "/cart", 1]
     page.invalidate("/cart", session=3)
     assert page("/cart", session=4) == ["new", "/cart", 4]
@@ -919,3 +948,100 @@ def test_systems_and_groups_of_the_textbook_continue(recorded):
     acceptors.process(["green"])
     assert acceptors.response() == ["blue"] * 3
     assert unpickled("PaxosMessage") == textbook.PaxosMessage("accept", (1, 2), "blue")
+
+
+# New in 0.10.0
+
+since_format_10 = pytest.mark.parametrize(
+    "opened",
+    cases((release, source) for release, source in SOURCES if release in RELEASES[7:]),
+    indirect=True,
+    scope="module",
+)
+
+
+@pytest.mark.slow
+@since_format_10
+@in_snapshot_and_log
+def test_a_rate_limit_still_counts_its_units(opened, home):
+    logins = opened.client.rate_limit(f"{home} logins", 5, per=CENTURY / 2)
+    refusal = logins.try_acquire("ann", cost=3)
+    assert (refusal.allowed, refusal.remaining) == (False, 2)
+    assert CENTURY / 4 < refusal.retry_after <= CENTURY / 2
+    assert [bool(logins.try_acquire("ann")) for _ in range(3)] == [True, True, False]
+
+
+@pytest.mark.slow
+@since_format_10
+@in_snapshot_and_log
+@pytest.mark.parametrize("window", ["fixed-window", "moving-window"])
+def test_the_windows_of_the_package_limits_still_count_their_hits(opened, home, window):
+    limits = pytest.importorskip("limits")
+    storage = import_module("coterie.limits").CoterieStorage(
+        f"coterie+{opened.cluster.url}",
+        key_prefix=home,
+        secret=opened.cluster.secret or None,
+        timeout=TIMEOUT,
+    )
+    with storage.storage:
+        limiter = limits.strategies.STRATEGIES[window](storage)
+        assert [limiter.hit(limits.parse("5 per 50 years"), window) for _ in range(3)] == [True, True, False]
+
+
+@pytest.mark.slow
+@since_format_10
+@in_snapshot_and_log
+def test_the_arguments_and_results_of_jobs_have_their_types(opened, home):
+    value = (
+        {7: {"a"}, None: frozenset([1])},
+        b"\xff",
+        UUID(int=1),
+        Decimal("1.50"),
+        [date(2020, 1, 2), datetime(2020, 1, 2, 3, tzinfo=UTC), timedelta(days=1)],
+    )
+    tasks = Tasks(f"{home} types", opened.client)
+    tasks.task(lambda argument: repr(argument), name="identity")  # noqa: PLW0108 - a task needs a signature
+    ids = json.loads(opened.client.kv[f"new/{home}/typed job ids"])
+    tasks.work(concurrency=1, burst=True)
+    assert repr(tasks.job(ids["done"]).result(timeout=0)) == repr(value)
+    assert tasks.job(ids["waiting"]).result(timeout=0) == repr(value)
+    assert tasks.job(ids["later"]).status() == "waiting"
+
+
+@pytest.mark.slow
+@since_format_10
+@in_snapshot_and_log
+def test_jobs_wait_for_their_pause_and_their_rate_limit_and_then_run(opened, home):
+    def define(rate):
+        tasks = Tasks(f"{home} parked", opened.client)
+        tasks.task(lambda first, second: first + second, name="limited", rate=rate, per=CENTURY / 2)
+        return tasks, tasks.task(lambda first, second: first + second, name="paused")
+
+    tasks, paused = define(rate=1)
+    jobs = [*map(tasks.job, json.loads(opened.client.kv[f"new/{home}/parked job ids"]))]
+    tasks.work(concurrency=1, burst=True)
+    assert paused.is_paused()
+    assert [job.status() for job in jobs] == ["waiting", "waiting", "done", "waiting", "waiting"]
+    paused.resume()
+    # The recorded start still counts, so a rate of two leaves room for one job.
+    define(rate=2)[0].work(concurrency=1, burst=True)
+    assert [job.result(timeout=0) for job in jobs[:4]] == ["paused 1", "paused 2", "limited 0", "limited 1"]
+    assert jobs[4].status() == "waiting"
+
+
+@pytest.mark.slow
+@since_format_10
+@in_snapshot_and_log
+def test_two_cached_functions_of_one_name_have_their_own_results(opened, home):
+    def price(_article):
+        return "new price"
+
+    def stock(_article):
+        return "new stock"
+
+    functions = [
+        opened.client.cached(f"{home} shop", ttl=CENTURY)(as_recorded(each)) for each in (price, stock)
+    ]
+    assert [each("tea") for each in functions] == [3, 100]
+    functions[0].invalidate("tea")
+    assert [each("tea") for each in functions] == ["new price", "new stock"]

@@ -24,10 +24,10 @@ DATA = Path(__file__).parents[2] / "data"
 #: The private paths in the pickles of each release that has a record of them.
 RECORDED_PATHS = {
     version: set((DATA / f"release-{version}" / "pickled-paths.txt").read_text().split())
-    for version in ("0.6.0", "0.9.0")
+    for version in ("0.6.0", "0.9.0", "0.10.0")
 }
 #: The private paths that pickles of handles and rings may name. A new class that they need gets a public name.
-FROZEN = RECORDED_PATHS["0.9.0"]
+FROZEN = RECORDED_PATHS["0.10.0"]
 REMEDY = "give a new class a public name; after a move, see _base/former.py"
 
 

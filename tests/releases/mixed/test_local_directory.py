@@ -88,22 +88,18 @@ def test_a_lock_has_no_second_holder_under_random_kills(first, start, tmp_path):
         assert numbers == sorted(set(numbers))
 
 
-def test_the_first_rate_limit_ends_the_format_of_the_release(start, tmp_path):
-    release = [os.environ["COTERIE_PYTHON_BEFORE"], "-I", "-c"]
-    program = f"import coterie; print(coterie.connect('local:store', timeout={TIMEOUT}).kv['color'])"
-    url = f"local:{tmp_path / 'store'}"
-    with coterie.connect(url, timeout=TIMEOUT) as client:
-        client.kv["color"] = "green"
+def test_a_rate_limit_is_shared_whichever_version_serves(start, tmp_path):
+    client = f"coterie.connect('local:store', timeout={TIMEOUT})"
+    program = f"import coterie; print({client}.rate_limit('logins', 5, per=3600).try_acquire().remaining)"
+
+    def acquire_in_release():
+        command = [os.environ["COTERIE_PYTHON_BEFORE"], "-I", "-c", program]
+        return int(subprocess.check_output(command, cwd=tmp_path))
+
     server = start("release", "-c", holding("door"))
-    with coterie.connect(url, timeout=TIMEOUT) as client:
-        limit = client.rate_limit("logins", 1, per=3600)
-        with pytest.raises(coterie.RequestError, match="finish the upgrade"):
-            limit.try_acquire()
+    with coterie.connect(f"local:{tmp_path / 'store'}", timeout=TIMEOUT) as client:
+        limit = client.rate_limit("logins", 5, per=3600)
+        assert (limit.try_acquire().remaining, acquire_in_release()) == (4, 3)
         server.kill()
         server.wait()
-        assert limit.try_acquire()
-        assert b"green" in subprocess.check_output([*release, program], cwd=tmp_path)
-    refusal = subprocess.run([*release, program], cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert "start the build that wrote it" in refusal.stderr
-    with coterie.connect(url, timeout=TIMEOUT) as client:
-        assert not client.rate_limit("logins", 1, per=3600).try_acquire()
+        assert (limit.try_acquire().remaining, acquire_in_release()) == (2, 1)

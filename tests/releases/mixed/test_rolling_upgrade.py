@@ -20,6 +20,8 @@ from support.waiting import eventually
 
 NAMES = "abc"
 HOUR = 3600
+RELEASE_FORMAT = 10
+TAKE_A_TURN = f"client.rate_limit('partner', 100, per={HOUR}).try_acquire().remaining"
 SHOP = """
 from coterie.tasks import Tasks
 
@@ -150,10 +152,9 @@ def test_expiring_keys_keep_a_deadline(deployment):
         assert HOUR - (time.monotonic() - started) - 1 <= remaining <= HOUR
 
 
-def test_jobs_run_throughout_and_rate_limits_begin_with_the_last_member(deployment):
+def test_jobs_run_and_a_rate_limit_counts_throughout(deployment):
     prelude = read_program(__file__, "job_load.py")
     clients = [deployment.client(python, prelude) for python in (deployment.release, sys.executable)]
-    old, new = clients
     (deployment.directory / "shop.py").write_text(SHOP)
     url = f"coterie://{','.join(deployment.peers.values())}"
     for python in ([deployment.release, "-E"], [sys.executable]):
@@ -168,26 +169,28 @@ def test_jobs_run_throughout_and_rate_limits_begin_with_the_last_member(deployme
             client.assign(goal="len(results) + 10")
             eventually(functools.partial(client, "len(results) >= goal or load.done()"))
 
+    remaining = []
     for member in NAMES:
         await_progress()
-        assert "finish the upgrade" in new("try_rate_limit(client)")
+        remaining += [client(TAKE_A_TURN) for client in clients]
         deployment.upgrade(member)
-    eventually(lambda: new("try_rate_limit(client)") == "allowed")
     await_progress()
+    remaining += [client(TAKE_A_TURN) for client in clients]
+    assert remaining == [*range(99, 91, -1)]
 
     for client in clients:
         results = client("finish(load)")
         assert results == [2 * number for number in range(len(results))]
-    assert old("client.kv.count('coterie/rate_limits/')") == 1
 
 
 def test_members_that_are_held_in_the_format_of_the_release_can_be_downgraded(deployment):
     old = deployment.client(deployment.release)
-    new = deployment.client(sys.executable, read_program(__file__, "job_load.py"))
+    new = deployment.client(sys.executable)
     for member in NAMES:
-        deployment.replace(member, sys.executable, format_version=9, snapshot_entries=100)
+        deployment.replace(member, sys.executable, format_version=RELEASE_FORMAT, snapshot_entries=100)
     new(f"[client.kv.put(f'key/{{number}}', 'value', ttl={HOUR}) for number in range(300)]")
-    assert "finish the upgrade" in new("try_rate_limit(client)")
+    assert new(TAKE_A_TURN) == 99
     for member in NAMES:
         deployment.replace(member, deployment.release)
     assert old("client.kv.count('key/')") == 300
+    assert old(TAKE_A_TURN) == 98

@@ -70,26 +70,24 @@ def pair(value):
 """
 
 
-def test_no_version_misreads_a_value_of_the_other(tmp_path, monkeypatch):
+def test_values_keep_their_types_between_the_versions(tmp_path, monkeypatch):
     (tmp_path / "shop.py").write_text(ECHO)
     monkeypatch.chdir(tmp_path)
     release = os.environ["COTERIE_PYTHON_BEFORE"]
 
     def in_release(*words):
         environment = os.environ | {"PYTHONPATH": ""}
-        return subprocess.run([release, *words], env=environment, text=True, capture_output=True, check=False)
+        return subprocess.check_output([release, *words], env=environment, text=True).strip()
 
     with coterie.Member("a", listen="127.0.0.1:0", data_dir="data") as member:
         monkeypatch.setenv("COTERIE_URL", member.url)
         tasks = Tasks("shop", member)
         pair = tasks.task(lambda value: (repr(value), 1), name="pair")
-        typed, plain = pair.enqueue({7: (30,)}), pair.enqueue([7])
-        worker = in_release("-m", "coterie", "worker", "shop", "--burst", "--concurrency=1")
-        assert "jobs wait for another worker" in worker.stderr
-        assert (typed.status(), plain.status()) == ("waiting", "done")
-        old = in_release("-c", "import shop; print(shop.pair.enqueue([7]).id)").stdout.strip()
-        eventually(lambda: tasks.drain() or typed.status() == "done")
-        assert typed.result(timeout=0) == ("{7: (30,)}", 1)
+        expected = "{7: (30,)}", 1
+        ours = pair.enqueue({7: (30,)})
+        in_release("-m", "coterie", "worker", "shop", "--burst", "--concurrency=1")
+        assert ours.result(timeout=0) == expected
+        theirs = in_release("-c", "import shop; print(shop.pair.enqueue({7: (30,)}).id)")
+        eventually(lambda: tasks.drain() or tasks.job(theirs).status() == "done")
         read = "import shop, sys; print(shop.tasks.job(sys.argv[1]).result())"
-        assert in_release("-c", read, old).stdout == "['[7]', 1]\n"
-        assert "JSONDecodeError" in in_release("-c", read, typed.id).stderr
+        assert in_release("-c", read, theirs) == str(expected)

@@ -5,7 +5,7 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
-import coterie
+import coterie  # noqa: F401 - for the expressions of the test
 
 stopping = threading.Event()
 results = []
@@ -28,10 +28,3 @@ def finish(load):
     stopping.set()
     load.result()
     return results
-
-
-def try_rate_limit(client):
-    try:
-        return "allowed" if client.rate_limit("partner", 100, per=3600).try_acquire() else "refused"
-    except coterie.RequestError as error:
-        return str(error)
