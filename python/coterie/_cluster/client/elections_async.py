@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from datetime import timedelta
 
 from coterie._base.exports import public
+from coterie._base.templates import alters_data
 from coterie._cluster.client.arguments import wait_timeout
 from coterie._cluster.client.bases import BaseElection
 from coterie._cluster.client.holds import lost_error, shown
@@ -46,6 +47,7 @@ class Election(BaseElection[Core, Hold]):
         """An event that is set when the leadership is lost."""
         return Lost(self._leading())
 
+    @alters_data
     async def campaign(self, value: Value = b"", *, timeout: float | timedelta | None = None) -> int | None:
         """Wait until this candidate is elected, and return its term; None if `timeout` has passed first.
 
@@ -72,6 +74,7 @@ class Election(BaseElection[Core, Hold]):
         keep_alive(hold, self._core, self)
         return hold.token
 
+    @alters_data
     async def resign(self) -> None:
         """Give up the leadership, so that the next candidate in the queue is elected.
 

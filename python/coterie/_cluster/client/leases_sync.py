@@ -9,6 +9,7 @@ from datetime import timedelta
 from typing import Self, TypeVar
 
 from coterie._base.exports import public
+from coterie._base.templates import alters_data
 from coterie._cluster.client.bases import BaseLease
 from coterie._cluster.client.cores import Core, Hold
 from coterie._cluster.client.holds import checked_ttl, lost_error
@@ -68,6 +69,7 @@ class KeyLease(BaseLease[Core, Hold]):
         self._revisions[key] = revision
         return revision
 
+    @alters_data
     def release(self) -> None:
         """Delete the keys, except those that somebody else has set since."""
         self._check_process()

@@ -10,6 +10,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, NoReturn, Self, TypeVar, cast
 
 from coterie._base.exports import public
+from coterie._base.templates import alters_data
 from coterie._cluster.client.arguments import checked_name, refused, wait_timeout, whole_number
 from coterie._cluster.client.bases import BaseLock, BaseLost, Reentrance
 from coterie._cluster.client.deadlocks import HeldLocks
@@ -59,6 +60,8 @@ class _Lock(BaseLock[Core, Hold]):
     # Of the latest `acquire` that no member has answered: see `_LockUnansweredError`.
     _was_unavailable = False
     _keeps_client = True
+    # A lock is callable as a decorator, and Django would call it before it looks up `token`.
+    do_not_call_in_templates = True
 
     def __init__(
         self,
@@ -83,6 +86,7 @@ class _Lock(BaseLock[Core, Hold]):
         """An event that is set when the lock is lost."""
         return Lost(self._acquired())
 
+    @alters_data
     async def acquire(self, blocking: bool = True, timeout: float | timedelta | None = None) -> bool:
         """Acquire the lock, and return whether it was acquired.
 
@@ -124,6 +128,7 @@ class _Lock(BaseLock[Core, Hold]):
             self._held_locks.add(self._name, self._lock_kind, caller, hold)
         return True
 
+    @alters_data
     async def release(self) -> None:
         """Release the lock, so that the next client in the queue gets it.
 
@@ -320,6 +325,7 @@ class Semaphore(Lock):
         """The maximum number of holders at a time."""
         return self._permits
 
+    @alters_data
     async def acquire(self, blocking: bool = True, timeout: float | timedelta | None = None) -> bool:
         """Take a permit, and return whether it was taken. The parameters are those of `Lock.acquire`.
 
@@ -445,6 +451,7 @@ class RLock(_Lock):
         self._state = state
         self._block_timeout = lock_timeout(timeout, blocking=True)
 
+    @alters_data
     async def acquire(self, blocking: bool = True, timeout: float | timedelta | None = None) -> bool:
         """Acquire the lock, or acquire it once more if this task owns it; return whether that succeeded.
 
@@ -464,6 +471,7 @@ class RLock(_Lock):
         self._state.count(owner(), 1)
         return True
 
+    @alters_data
     async def release(self) -> None:
         """Undo one acquisition; the last one releases the lock to the next client. See `Lock.release`."""
         if owner() not in self._state.counts:

@@ -18,6 +18,7 @@ from urllib.parse import quote
 
 from coterie import _coterie
 from coterie._base.exports import public
+from coterie._base.templates import alters_data
 from coterie._cluster.client.arguments import checked_name, refused, wait_timeout, whole_number
 from coterie._cluster.client.contexts_sync import Context
 from coterie._cluster.client.holds import checked_ttl
@@ -63,10 +64,12 @@ class RateLimit(Uncopied):
         self._rate = Rate(whole_number("n", n, least=1), max(1, ceil(round(self._per * 1000, 3))))
         self._prefix = f"{prefix_of('rate_limits', name)}{self._rate.per}/"
 
+    @alters_data
     def try_acquire(self, key: Key = "", cost: int = 1) -> RateDecision:
         """Take `cost` units if the limit allows it now, even if others are waiting. A refusal takes nothing."""
         return decide(self._context, self._state_key(key), self._rate, self._checked_cost(cost))
 
+    @alters_data
     def acquire(self, key: Key = "", cost: int = 1, timeout: float | timedelta | None = None) -> RateDecision:
         """Wait until `cost` units may pass, and take them. Callers that must wait are served in order.
 
