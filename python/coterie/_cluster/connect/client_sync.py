@@ -670,8 +670,8 @@ class Client(BaseClient):
 
         The decorated function has three methods:
 
-        - ``invalidate(*args, **kwargs)`` deletes the result for these arguments. A computation that is in
-          progress returns its result to its caller, but does not store it.
+        - ``invalidate(*args, **kwargs)`` deletes the results for all arguments that equal these. A computation that
+          is in progress returns its result to its caller, but does not store it.
           For a class method on Python 3.13 and later, pass the class as the first argument.
         - ``delete()`` does the same for all results under this name.
         - ``close()`` makes later calls in this process raise `StoppedError`. The results stay available to
@@ -696,8 +696,9 @@ class Client(BaseClient):
 
         Notes
         -----
-        Two calls share a result if their arguments have the same pickle. During an outage, each process computes its own
-        results. "Cached functions" in :doc:`/services` has the details.
+        Two calls share a result only if their arguments have the same pickle, but ``invalidate(1)`` also deletes the
+        results for ``1.0`` and ``True``. During an outage, each process computes its own results.
+        "Cached functions" in :doc:`/services` has the details.
 
         A function is identified by its module and qualified name, and a lambda also by its code. The values that
         are bound to it at its first call count too: those of a closure or a ``partial``, and the instance of a

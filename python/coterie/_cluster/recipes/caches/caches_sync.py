@@ -11,20 +11,21 @@ import os
 import time
 from collections.abc import Callable, Iterable
 from datetime import timedelta
+from itertools import starmap
 from typing import Any
 
 from coterie._base.former import keep_pickled_paths
 from coterie._base.simulated import PerProcess
 from coterie._cluster.client.arguments import refused, seconds
 from coterie._cluster.client.contexts_sync import BaseClient, Context, context_of
-from coterie._cluster.client.cores import OUTAGES
+from coterie._cluster.client.cores import OUTAGES, STEPS_MAX
 from coterie._cluster.client.keys import prefix_of
 from coterie._cluster.client.locks_sync import RecipeLock
 from coterie._cluster.client.rules import NO_RECORDS
 from coterie._cluster.client.threads import OPERATORS_WAIT, owner, sleep, try_spawn
+from coterie._cluster.client.transactions_sync import Transaction
 from coterie._cluster.recipes.caches import results
 from coterie._cluster.recipes.caches.results import Budget, Cache, Call, Keys, Stored, log
-from coterie._cluster.recipes.followers_sync import delete_each
 from coterie._cluster.recipes.objects.methods import Arguments, Keywords
 from coterie.exceptions import CoterieError, LockLostError, QuotaError, RequestError, StoppedError
 
@@ -32,6 +33,8 @@ from coterie.exceptions import CoterieError, LockLostError, QuotaError, RequestE
 _NEIGHBOURS = 2
 # How many keys an eviction reads at once.
 _PAGE = 128
+# How many keys an eviction deletes at once. Each may be a link, which takes a second step.
+_EVICTED_AT_ONCE = STEPS_MAX // 2
 # Seconds before the store's free space is measured again.
 _MEASURE_INTERVAL = 1.0
 # How many results a process keeps for itself in an outage.
@@ -101,10 +104,20 @@ class _Cache(Cache[BaseClient]):
     """The results of one function."""
 
     def invalidate(self, /, *args: object, **named: object) -> None:
-        """Delete the result for these arguments, in all processes. A result being computed will not be stored."""
+        """Delete the results for all equal arguments, in all processes. Those being computed will not be stored."""
         key = self._keys.of(args, named)[0]
+        plain_key = self._keys.plain_key(args, named) or key
         self._local = {}
-        self._context().kv.transaction().delete(prefix=key).commit()  # with markers and other functions
+        kv = self._context().kv
+        # A prefix includes the markers, and the results of other functions.
+        deletion = kv.transaction()
+        for base in sorted({key, plain_key}):
+            deletion.delete(prefix=base)
+        deletion.commit()
+        # Delete only the links that were read. A later one belongs to a computation that began after this call.
+        for link in kv.range(results.links_prefix(plain_key), keys_only=True):
+            base = results.base_of_link(self._home, link.key)
+            kv.transaction().delete(prefix=base).delete(link.key).commit()
 
     def invalidate_method(self, instance: object, /, *args: object, **named: object) -> None:
         """Call `invalidate` for a method of an instance."""
@@ -145,7 +158,7 @@ class _Cache(Cache[BaseClient]):
 
         if self._waiting != os.getpid():
             try:
-                self._share(context, call, compute)
+                self._share(context, call, compute, args, named)
             except _TROUBLE as error:
                 if call.is_started and not call.is_computed:  # the function's own error
                     raise
@@ -180,7 +193,9 @@ class _Cache(Cache[BaseClient]):
             )
         return context
 
-    def _share(self, context: Context, call: Call, compute: _Compute) -> None:
+    def _share(
+        self, context: Context, call: Call, compute: _Compute, args: Arguments, named: Keywords
+    ) -> None:
         """Read the stored result, or compute and store it if this call gets the lock."""
         while (age := call.read(_stored(context, call))) >= self._ttl:
             lock = _lock(context, call)
@@ -202,6 +217,7 @@ class _Cache(Cache[BaseClient]):
                     if (marker := values.get(call.marker, b"")) == before or not marker.endswith(_FAILED):
                         if not has_label and any(results.OTHERS in key[len(call.base) :] for key in values):
                             context.kv.delete(prefix=call.base + results.OTHERS)
+                        call.plain_key = self._keys.plain_key(args, named)
                         self._renew(context, call, compute)
                         return
                 finally:
@@ -216,16 +232,21 @@ class _Cache(Cache[BaseClient]):
 
     def _renew(self, context: Context, call: Call, compute: _Compute) -> None:
         marker = results.stamp() + call.label()
-        revision = context.kv.put(call.marker, marker)
+        revision = _mark(context, call, marker)
         is_stored = False
         has_failed = False
         try:
             compute()
             record = call.record()
-            has_failed = not self._make_room(context, results.size_of(call.key, record))
+            values = {call.key: record} | dict.fromkeys(call.links_to(call.key), call.link_value(record))
+            has_failed = not self._make_room(context, sum(starmap(results.size_of, values.items())))
             if not has_failed:
                 write = context.kv.transaction().require(call.marker, mod_revision=revision)
-                write.delete(call.marker).put(call.key, record).commit()
+                for key in (call.marker, *call.links_to(call.marker)):
+                    write.delete(key)
+                for key, value in values.items():
+                    write.put(key, value)
+                write.commit()
                 is_stored = True
         except Exception as error:  # a cancellation is no failure, because a waiting call takes over
             has_failed = True
@@ -240,11 +261,21 @@ class _Cache(Cache[BaseClient]):
                     report.put(call.marker, marker).commit(timeout=_briefly(context))
             if not is_stored:
                 try_spawn(_unmark, context, call, marker)
-        # Delete a few expired results. Otherwise unused ones would stay until the budget runs out.
-        for entry in context.kv.range(self._home, start=f"{call.key}\0", limit=_NEIGHBOURS):
+        for key in values:
+            self._delete_expired(context, after=key)
+
+    def _delete_expired(self, context: Context, after: str) -> None:
+        """Delete a few expired keys. Otherwise unused results would stay until the budget runs out."""
+        for entry in context.kv.range(self._home, start=f"{after}\0", limit=_NEIGHBOURS):
             if Stored.of(entry).is_expired(self._age_max):
-                # Delete by compare-and-swap, because another process may have stored a new result since the read.
-                context.kv.compare_and_swap(entry.key, entry, None)
+                # Another process may have stored a new result since the read.
+                deletion = context.kv.transaction().require(entry.key, mod_revision=entry.mod_revision)
+                self._delete_keys(deletion, [entry.key])
+
+    def _delete_keys(self, transaction: Transaction, keys: list[bytes]) -> None:
+        for key in results.with_targets(self._home, keys):
+            transaction.delete(key)
+        transaction.commit()
 
     def _make_room(self, context: Context, size: int) -> bool:
         """Evict results if an eviction is due, and return whether a result of `size` bytes may be stored."""
@@ -258,7 +289,9 @@ class _Cache(Cache[BaseClient]):
                 stored += map(Stored.of, page)
                 start = page[-1].key + b"\0"
             measure(context, budget)
-            delete_each(context.kv, budget.evicted(stored, size, self._age_max))
+            evicted = budget.evicted(stored, size, self._age_max)
+            for at in range(0, len(evicted), _EVICTED_AT_ONCE):
+                self._delete_keys(context.kv.transaction(), evicted[at : at + _EVICTED_AT_ONCE])
         if size > budget.limit:
             message = "a result of %d bytes is not stored: %s may use only %d"
             log.warning(message, size, self._home, budget.limit)
@@ -299,11 +332,22 @@ def _briefly(context: Context) -> float:
     return min(context.timeout, 1.0)
 
 
+def _mark(context: Context, call: Call, marker: bytes) -> int:
+    """Store the marker of a computation, and return its revision."""
+    if not (links := call.links_to(call.marker)):
+        return context.kv.put(call.marker, marker)
+    write = context.kv.transaction().put(call.marker, marker).put(links[0], marker)
+    return write.commit().revision
+
+
 def _unmark(context: Context, call: Call, marker: bytes) -> None:
     """Delete the marker of a computation once the calls that were waiting for the lock have seen it."""
     if (lock := _lock(context, call)).acquire(timeout=context.timeout):
         try:
-            context.kv.compare_and_swap(call.marker, marker, None)
+            deletion = context.kv.transaction().require(call.marker, value=marker)
+            for key in (call.marker, *call.links_to(call.marker)):
+                deletion.delete(key)
+            deletion.commit()
         finally:
             lock.release()
 

@@ -24,7 +24,7 @@ class CachedFunction(Protocol[_P, _R_co]):
 
     # It takes any arguments, because those that the cache ignores may be left out.
     def invalidate(self, /, *args: object, **kwargs: object) -> None:
-        """Delete the result for these arguments, in all processes."""
+        """Delete the results for all equal arguments, in all processes."""
 
     def delete(self) -> None:
         """Delete all results of this name, in all processes."""

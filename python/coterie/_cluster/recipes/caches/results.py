@@ -1,4 +1,9 @@
-"""The keys, the stored format and the budget of a cached function's results. Without I/O."""
+"""The keys, the stored format and the budget of a cached function's results. Without I/O.
+
+A result's key is the digest of its arguments' pickle, so a hit is one read. Equal arguments may have other pickles, but
+they have one *plain form*. A result or a marker of arguments that are not in that form has a *link*, by which `invalidate`
+finds it: the key ``-PLAIN_DIGEST/KEY``. The two are written in one transaction, and a link is never deleted alone.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +26,7 @@ from coterie._base.former import keep_pickled_paths
 from coterie._base.sizes import parse_bytes
 from coterie._cluster.client.arguments import refused
 from coterie._cluster.client.values import Entry
+from coterie._cluster.recipes.caches.equality import plain_digest
 from coterie._cluster.recipes.caches.names import Identity
 from coterie._cluster.recipes.objects.methods import Arguments, Keywords
 from coterie._cluster.recipes.pickling.pickles import digest_of, dumps_result, loads_result, shapes_of
@@ -33,6 +39,9 @@ log = logging.getLogger("coterie.client")
 COMPUTING: Final = "/computing"
 #: Follows a call's key in the keys of further functions that are cached under the same name.
 OTHERS: Final = "/by/"
+# Begins a link. Earlier releases evict links like results, by their age when they read them. A link has its result's
+# time and sorts before all results, so it never seems older.
+_LINK = "-"
 # The line in a result or a marker that names its function and its lifetime. Earlier releases write none, and skip it.
 _LABEL = b"\ncached by "
 _LABEL_FIELDS = re.compile(_LABEL + rb"(\w{16}) for ([\d.e+-]+|inf)\n")
@@ -82,10 +91,10 @@ class Cache(Generic[_Client]):
 
 
 class Keys:
-    """Maps all equivalent forms of a call to the same key. Otherwise `invalidate` would miss some of them.
+    """Maps all equivalent forms of a call to the same key.
 
     Arguments are compared by their pickles, apart from the order of sets. So `Decimal("1.5")` differs from
-    `Decimal("1.50")`, and two pydantic models differ if a field was set explicitly in only one of them.
+    `Decimal("1.50")`, for which a function may return something else. Only `plain_key` is the same for both.
     """
 
     # Pickles have only the tag, and those of earlier releases have neither.
@@ -117,7 +126,7 @@ class Keys:
     def of(self, args: Arguments, named: Keywords) -> tuple[str, bytes]:
         """Return a call's key, and the suffix that a stored result must have to be valid for this call."""
         if self._signature is not None:
-            bound = self._bind(self._signature, args, named)
+            bound = self._bind(self._signature, args, named, _is_default)
             args = bound.args
             named = bound.kwargs
         # Sorted, so that the order of keyword arguments does not matter.
@@ -129,7 +138,22 @@ class Keys:
         # enum member only by its value, and a new release may give that value to another member.
         return self._home + digest, self._ending + _shapes_digest([*args, *named.values()])
 
-    def _bind(self, signature: inspect.Signature, args: Arguments, named: Keywords) -> inspect.BoundArguments:
+    def plain_key(self, args: Arguments, named: Keywords) -> str | None:
+        """Return a key that all calls with equal arguments have in common; None if they have no plain form."""
+        if self._signature is not None:
+            bound = self._bind(self._signature, args, named, _equals_default)
+            args = bound.args
+            named = bound.kwargs
+        digest = plain_digest((args, sorted(named.items())))
+        return self._home + digest if digest else None
+
+    def _bind(
+        self,
+        signature: inspect.Signature,
+        args: Arguments,
+        named: Keywords,
+        is_default: Callable[[object, inspect.Parameter], bool],
+    ) -> inspect.BoundArguments:
         if self._ignore:
             bound = signature.bind_partial(*args, **named)
             for each in map(signature.parameters.__getitem__, self._ignore):
@@ -145,8 +169,7 @@ class Keys:
         # picklable. If `*args` is used, all arguments before it must stay.
         if not any(each.kind is each.VAR_POSITIONAL and bound.arguments[each.name] for each in parameters):
             for each in parameters:
-                value = bound.arguments[each.name]
-                if each.kind is not each.POSITIONAL_ONLY and _is_same(value, each.default):
+                if each.default is not each.empty and is_default(bound.arguments[each.name], each):
                     del bound.arguments[each.name]
         return bound
 
@@ -165,6 +188,8 @@ class Call:
         self.own_key = base + OTHERS + identity.tag
         #: The key that this call uses.
         self.key = base
+        #: The key of equal arguments in their plain form. Only a call that computes needs it.
+        self.plain_key: str | None = None
         self._identity = identity
         self._ending = ending
         self._age_max = age_max
@@ -177,6 +202,16 @@ class Call:
     def marker(self) -> str:
         """The key that exists while the result is computed."""
         return self.key + COMPUTING
+
+    def links_to(self, key: str) -> list[str]:
+        """Return the link of `key` or `marker`, if the arguments need one."""
+        if self.plain_key is None or self.plain_key == self.base:
+            return []
+        return [links_prefix(self.plain_key) + key[self.base.rindex("/") + 1 :]]
+
+    def link_value(self, stored: bytes) -> bytes:
+        """Return the value of the link to a stored value. It has the same age and lifetime."""
+        return stored[: stored.index(b"\n") + 1] + self.label()
 
     def choose_key(self, *stored: bytes | None) -> bool:
         """Choose `key` by the values of `base` and its marker. Return whether one of them has a label."""
@@ -344,6 +379,24 @@ class Method:
         return target is self
 
 
+def links_prefix(plain_key: str) -> str:
+    """Return the prefix of the links of all calls whose arguments have this plain form."""
+    home, _, digest = plain_key.rpartition("/")
+    return f"{home}/{_LINK}{digest}/"
+
+
+def base_of_link(home: str, link: bytes) -> str:
+    """Return the `base` of the call that has written a link."""
+    return home + link.decode().removeprefix(home).split("/")[1]
+
+
+def with_targets(home: str, keys: list[bytes]) -> list[bytes]:
+    """Return some keys of a cache, and those to which the links among them lead."""
+    prefix = (home + _LINK).encode()
+    links = (key.removeprefix(prefix) for key in keys if key.startswith(prefix))
+    return sorted({*keys, *(home.encode() + link.partition(b"/")[2] for link in links)})
+
+
 def heir_of(client: _Client) -> _Client:
     """Return the client, or its replacement in a forked child, since decorators run before the fork."""
     if client not in origins or origins[client][0] == (here := os.getpid()):
@@ -385,10 +438,17 @@ def _label_of(stored: bytes) -> tuple[str, float]:
     return ("", 0.0) if label is None else (label[1].decode(), float(label[2]))
 
 
-def _is_same(value: object, default: object) -> bool:
+def _is_default(value: object, parameter: inspect.Parameter) -> bool:
+    if parameter.kind is parameter.POSITIONAL_ONLY:
+        return False
+    default = parameter.default
     # Avoid `==`, because 1 and True are different arguments. Objects that are not plain data may be sentinels, so they
     # are compared only by identity.
     return value is default or (isinstance(default, _DATA) and digest_of(value) == digest_of(default) != "")
+
+
+def _equals_default(value: object, parameter: inspect.Parameter) -> bool:
+    return value is parameter.default or plain_digest(value) == plain_digest(parameter.default) != ""
 
 
 def _ending_of(function: Callable[..., object]) -> bytes:

@@ -1,0 +1,73 @@
+"""Processes of a release and of this build share cached results, and invalidate each other's.
+
+`make test-mixed` runs it. `COTERIE_PYTHON_BEFORE` names a Python with the release.
+"""
+
+import contextlib
+import os
+import sys
+
+import pytest
+
+import coterie
+from support.interpreters import Interpreter
+
+PRELUDE = """
+import coterie, enum, uuid
+from decimal import Decimal
+
+class Status(enum.StrEnum):
+    PAID = "paid"
+
+def draw(argument):
+    return uuid.uuid4().hex
+"""
+#: Arguments, each with an equal one in its plain form.
+PAIRS = [("Status.PAID", "'paid'"), ("Decimal('5.00')", "5"), ("{'b': 2, 'a': 1}", "{'a': 1, 'b': 2}")]
+
+
+@pytest.fixture
+def versions(tmp_path):
+    """The release and this build, each with the cached `function`."""
+    with (
+        coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path / "data") as member,
+        contextlib.ExitStack() as stack,
+    ):
+        pythons = os.environ["COTERIE_PYTHON_BEFORE"], sys.executable
+        interpreters = [Interpreter(python, tmp_path, PRELUDE) for python in pythons]
+        for each in interpreters:
+            stack.callback(each.kill)
+            each.assign(
+                client=f"coterie.connect({member.url!r}, timeout=30)",
+                function="client.cached('draws', ttl=600, budget=20_000)(draw)",
+            )
+        yield interpreters
+
+
+def test_each_version_reads_and_invalidates_the_results_of_the_other(versions):
+    for writer, reader in (versions, versions[::-1]):
+        for argument in (each for pair in PAIRS for each in pair):
+            result = writer(f"function({argument})")
+            assert reader(f"function({argument})") == result
+            reader(f"function.invalidate({argument})")
+            assert writer(f"function({argument})") != result
+        writer("function.delete()")
+
+
+def test_an_equal_argument_finds_a_result_of_the_release_for_a_plain_one(versions):
+    old, new = versions
+    for argument, plain in PAIRS:
+        result = old(f"function({plain})")
+        new(f"function.invalidate({argument})")
+        assert old(f"function({plain})") != result
+
+
+def test_our_results_can_be_invalidated_after_the_release_has_invalidated_and_evicted_others(versions):
+    old, new = versions
+    for number in range(100):
+        result = new(f"function({number}.0)")
+        old(f"function({number}), function.invalidate({number}), function('{number}')")
+    assert new("function(99.0)") == result
+    for number in range(100):
+        new(f"function.invalidate({number}), function.invalidate('{number}')")
+    assert new("client.kv.count('coterie/cached/')") == 0
