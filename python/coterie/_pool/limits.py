@@ -71,6 +71,9 @@ def limit_others(threads: int) -> None:
         # The limit applies to the parallel loops that this thread starts from now on.
         with contextlib.suppress(OSError, AttributeError):
             ctypes.CDLL(path).omp_set_num_threads(ctypes.c_int(threads))
+    # PyTorch's wheels contain an MKL that keeps the count from the program's `set_num_threads`, whatever OpenMP says.
+    if (set_threads := getattr(sys.modules.get("torch"), "set_num_threads", None)) is not None:
+        set_threads(threads)
     if paths != openmp:
         with contextlib.suppress(ImportError):
             import threadpoolctl  # type: ignore[import-not-found,import-untyped,unused-ignore]  # optional, and seldom needed

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import ctypes.util
 import os
 import subprocess
 import sys
@@ -12,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from support.programs import read_program, run_python
+from support.programs import output_of, read_program, run_python
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="elsewhere workers are not forked by default")
 
@@ -36,19 +37,20 @@ FORKED = {
     "skimage": "skimage.filters.gaussian(x)",
     "cv2": "cv2.GaussianBlur(cv2.resize(x, (2000, 2000)), (9, 9), 0)",
     "duckdb": "duckdb.connect().sql('select sum(i) from range(1000000) t(i)').fetchall()",
-}
-# These start threads for which a forked process would wait.
-NOT_FORKED_AFTER_USE = {
     "sklearn": "from sklearn.cluster import KMeans; KMeans(2, n_init=1, max_iter=2).fit(x)",
     "torch": "torch.from_numpy(x).exp().sum()",
     "xgboost": "xgboost.train({}, xgboost.DMatrix(x, x[:, 0]), 1)",
     "lightgbm": "lightgbm.train({'verbose': -1, 'num_threads': 2}, lightgbm.Dataset(x, x[:, 0].copy()), 1)",
+}
+# These start threads for which a forked process would wait. Numba kills a forked process that uses its OpenMP layer.
+NOT_FORKED_AFTER_USE = {
     "numba": "numba.vectorize(['f8(f8)'], target='parallel')(lambda a: a + 1)(x)",
     "numbagg": "numbagg.move_mean(x, window=3)",  # xarray uses it if it is installed
     "jax": "jax.numpy.exp(x).block_until_ready()",
     "polars": "polars.DataFrame({'k': x.ravel() > 0.5}).group_by('k').len()",
 }
 PROGRAM = read_program(__file__, "use_package.py")
+PROGRAMS = Path(__file__).with_name("programs")
 
 
 def run(program: str, directory: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -94,11 +96,14 @@ for _ in range(2):
 
 
 @pytest.mark.slow
-def test_loaded_openmp_stops_a_fork_if_the_stacks_of_threads_cannot_be_read(tmp_path: Path) -> None:
+def test_openmp_that_cannot_pause_stops_a_fork_if_the_stacks_of_threads_cannot_be_read(
+    tmp_path: Path,
+) -> None:
     program = """
 import numpy, coterie
 from coterie._base.system import threads
 threads._libraries_on_stack = lambda *_: None
+threads.openmp.pause = lambda _: False
 print(threads.blocking_fork())
 import sklearn
 print(*threads.blocking_fork())
@@ -106,3 +111,21 @@ print(*threads.blocking_fork())
     without, with_openmp = run(program, tmp_path).stdout.splitlines()
     assert without == "[]"
     assert with_openmp.startswith("libgomp") or os.cpu_count() == 1
+
+
+@pytest.mark.slow
+@pytest.mark.requires(package="lightgbm")
+@pytest.mark.requires(package="torch")
+def test_workers_that_are_forked_after_training_get_the_same_models() -> None:
+    output = output_of(PROGRAMS / "train_before_and_after_fork.py")
+    assert output.splitlines() == ["1 forked", "2 forked"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["omp", "iomp5"], ids=["LLVM", "Intel"])
+def test_the_threads_of_a_runtime_other_than_libgomp_stop_a_fork(name: str) -> None:
+    installed = Path(sys.prefix, "lib", f"lib{name}.so")
+    runtime = installed if installed.exists() else ctypes.util.find_library(name)
+    if runtime is None:
+        pytest.skip(f"lib{name} is not installed")
+    assert output_of(PROGRAMS / "fork_after_openmp.py", "this_thread", runtime).split() == ["imported"] * 2

@@ -167,7 +167,7 @@ if __name__ == "__main__":
     with Pool(1, threading.RLock().acquire) as pool:
         print(pool.map(abs, [-1]))
 """,
-    "threads of OpenMP, which a fork does not survive": """
+    "threads of OpenMP, which a plain fork does not survive": """
 from sklearn.cluster import KMeans
 from coterie import Pool
 def fit(seed):

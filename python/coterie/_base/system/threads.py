@@ -1,8 +1,9 @@
 """The native threads and the sockets that a fork would affect. Only Linux shows them.
 
 A native thread that has its own name prevents a fork, unless that name is known to be harmless. An unnamed thread
-prevents a fork only if it belongs to OpenMP. The other libraries that leave their threads unnamed (OpenBLAS, numexpr,
-Arrow, TBB) either restart those threads in a child or work without them.
+prevents a fork only if it belongs to an OpenMP runtime that is at work, or that `openmp` cannot pause. The other
+libraries that leave their threads unnamed (OpenBLAS, numexpr, Arrow, TBB) either restart those threads in a child or
+work without them.
 """
 
 # Apart from OpenMP, the owner of an unnamed thread is not identified. That would need private, unstable symbols.
@@ -14,6 +15,7 @@ import threading
 import time
 from stat import S_ISSOCK
 
+from coterie._base.system import openmp
 from coterie._base.system.libraries import OPENMP, mapped_code
 
 #: Whether the system shows the threads of a process.
@@ -27,10 +29,16 @@ _HARMLESS = ("coterie", "jemalloc_bg_thd", "ZMQbg/", "polars-ooc-clea")
 _BUSY_TICKS = 25
 # The time limit, in seconds, for watching running native threads. It is reached if they get no CPU time.
 _TIMEOUT = 10.0
+# Threads count as idle once this many checks in a row, a millisecond apart, have found them all asleep.
+_IDLE_CHECKS = 10
+# The number of checks after which they count as busy.
+_CHECKS_MAX = 250
 # Bytes at the top of a sleeping thread's stack that are searched for return addresses.
 _STACK_BYTES = 4096
 # Linux cuts the names of threads to this length.
 _NAME_LENGTH = 15
+
+_Code = list[tuple[str, range]]
 
 
 def open_sockets() -> list[int]:
@@ -70,6 +78,10 @@ class Status:
         self.state = fields[0]
         #: The CPU time that it has used: the user and system time, which are fields 14 and 15.
         self.ticks = int(fields[11]) + int(fields[12])
+        # Field 9 has the kernel's flags, of which 0x40 is `PF_FORKNOEXEC`. A sandbox may show no flags at all.
+        flags = int(fields[6])
+        #: For a main thread, whether it may have come from a fork that no exec has followed.
+        self.may_be_forked = flags == 0 or bool(flags & 0x40)
         # Field 33 has a bit for each signal that is ignored.
         self.ignores_sigint = bool(int(fields[30]) & 2)
 
@@ -86,12 +98,54 @@ def status(task: int) -> Status | None:
 
 
 def blocking_fork() -> list[str]:
-    """Return the names of the threads, or of their libraries, that forbid a fork."""
+    """Pause OpenMP for a fork by this thread. Return the names of the threads, or their libraries, that forbid it."""
+    if len(_numbers_in("/proc/self/task")) <= 1:
+        return []
+    code = _library_code()
+    paused = _pause_openmp(code)
+    suspects = _settled_suspects(code, paused)
+    names = {suspect.name for suspect in suspects.values()}
+    if not names <= paused:
+        return sorted(names - paused)
+    # What is left are the pools of other threads. A parallel loop that is running on one of them may hold locks.
+    others = _python_threads() - {threading.get_native_id()}
+    return sorted(names) if names and others and not _become_idle({*suspects, *others}) else []
+
+
+def _pause_openmp(code: _Code) -> set[str]:
+    """Pause each OpenMP runtime for a fork by this thread. Return the names of those that a child can use."""
+    paths = {path for path, _ in code if _file_name(path).startswith(OPENMP)}
+    if not paths or _may_come_from_fork():
+        return set()
+    failed = {path for path in paths if not openmp.pause(path)}
+    return set(map(_file_name, paths)) - set(map(_file_name, failed))
+
+
+def _may_come_from_fork() -> bool:
+    """Return whether this thread may be the copy of a thread in another process."""
+    return threading.get_native_id() == os.getpid() and (
+        (main := status(os.getpid())) is None or main.may_be_forked
+    )
+
+
+def _become_idle(tasks: set[int]) -> bool:
+    """Wait briefly until these threads all stay asleep. Return whether they do."""
+    streak = 0
+    for _ in range(_CHECKS_MAX):
+        streak = 0 if None in map(ticks_if_idle, tasks) else streak + 1
+        if streak == _IDLE_CHECKS:
+            return True
+        time.sleep(0.001)
+    return False
+
+
+def _settled_suspects(code: _Code, paused: set[str]) -> dict[int, Status]:
+    """Return the suspect threads, once those that were only starting, exiting or spinning have done so."""
     deadline = time.monotonic() + _TIMEOUT
     first_ticks: dict[int, int] = {}
     asleep: set[int] = set()
-    while suspects := _suspects():
-        # A suspect thread prevents the fork if two consecutive checks find it asleep, or it runs for `_BUSY_TICKS`.
+    while suspects := _suspects(code, paused):
+        # A suspect thread is settled if two consecutive checks find it asleep, or it runs for `_BUSY_TICKS`.
         is_settled = all(
             task in asleep
             if each.state == "S"
@@ -99,38 +153,35 @@ def blocking_fork() -> list[str]:
             for task, each in suspects.items()
         )
         if is_settled or time.monotonic() > deadline:
-            return sorted({suspect.name for suspect in suspects.values()})
+            break
         asleep = {task for task, suspect in suspects.items() if suspect.state == "S"}
         time.sleep(0.001)  # releases the GIL, for which a thread may be waiting
-    return []
+    return suspects
 
 
-def _suspects() -> dict[int, Status]:
+def _suspects(code: _Code, paused: set[str]) -> dict[int, Status]:
     """Return the native threads that are not known to be harmless now, by their ids."""
     tasks = _numbers_in("/proc/self/task")
-    if len(tasks) <= 1:
-        return {}
     threads = {task: each for task in tasks if (each := status(task)) is not None}
-    python = {os.getpid(), threading.get_native_id(), *(thread.native_id for thread in threading.enumerate())}
+    python = _python_threads()
     native = [task for task in threads.keys() - python if not threads[task].name.startswith(_HARMLESS)]
     if not native:
         return {}
     # A new thread inherits its creator's name. The creator may have been renamed since, so add the executable's name.
     inherited = {each.name for task, each in threads.items() if task in python}
     inherited.add(sys.executable.rpartition("/")[2][:_NAME_LENGTH])
-    code = _library_code()
-    openmp = {library for library, _ in code if library.startswith(OPENMP)}
+    runtimes = {name for path, _ in code if (name := _file_name(path)).startswith(OPENMP)}
     suspects = {}
     for task in native:
         thread = threads[task]
         is_unnamed = thread.name in inherited
-        if is_unnamed and not openmp:
+        if is_unnamed and not runtimes:
             continue
         libraries = _libraries_on_stack(task, code)
         # A thread whose stack cannot be read may belong to OpenMP.
-        in_use = openmp if libraries is None else openmp & libraries
+        in_use = runtimes if libraries is None else runtimes & libraries
         if in_use and (is_unnamed or libraries):
-            thread.name = min(in_use)  # report the library instead of the thread
+            thread.name = min(in_use - paused or in_use)  # report the library instead of the thread
             suspects[task] = thread
         # A named thread that sleeps in OpenBLAS is harmless: it may have inherited its name from a Python thread that
         # has exited.
@@ -139,19 +190,27 @@ def _suspects() -> dict[int, Status]:
     return suspects
 
 
-def _library_code() -> list[tuple[str, range]]:
-    """Return the file names of the loaded OpenMP and OpenBLAS libraries, with the addresses of their code."""
+def _python_threads() -> set[int]:
+    started = (thread.native_id for thread in threading.enumerate())
+    return {os.getpid(), threading.get_native_id(), *filter(None, started)}
+
+
+def _file_name(path: str) -> str:
+    return path.rpartition("/")[2]
+
+
+def _library_code() -> _Code:
+    """Return the paths of the loaded OpenMP and OpenBLAS libraries, with the addresses of their code."""
     code = []
     for path, addresses in mapped_code():
-        library = path.rpartition("/")[2]
-        if library.startswith(OPENMP) or "openblas" in library:
+        if _file_name(path).startswith(OPENMP) or "openblas" in _file_name(path):
             start, end = addresses.split("-")
-            code.append((library, range(int(start, 16), int(end, 16))))
+            code.append((path, range(int(start, 16), int(end, 16))))
     return code
 
 
-def _libraries_on_stack(task: int, code: list[tuple[str, range]]) -> set[str] | None:
-    """Return the libraries from `code` on a sleeping thread's stack; None if the stack cannot be read.
+def _libraries_on_stack(task: int, code: _Code) -> set[str] | None:
+    """Return the file names from `code` that are on a sleeping thread's stack; None if the stack cannot be read.
 
     The stack shows whether OpenMP is in use or only loaded (as by ``import sklearn``), without relying on a library's
     private symbols. The stack of a running thread cannot be read.
@@ -166,4 +225,4 @@ def _libraries_on_stack(task: int, code: list[tuple[str, range]]) -> set[str] | 
         addresses = {counter, *memoryview(top).cast("P")}
     except (OSError, ValueError, TypeError):
         return None
-    return {library for library, span in code if any(address in span for address in addresses)}
+    return {_file_name(path) for path, span in code if any(address in span for address in addresses)}
