@@ -19,7 +19,7 @@ import operator
 import pickle
 import sys
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from joblib._memmapping_reducer import (  # type: ignore[import-untyped]
@@ -44,6 +44,7 @@ from coterie._pool.copies import Key, SharedCopies
 from coterie._pool.executor import as_in_futures
 from coterie._pool.functions import Dumper
 from coterie._pool.mapped_files import find_file
+from coterie._pool.options import LOKY, Peer
 from coterie._pool.pool import Pool, runtime_of
 from coterie._pool.results import AsyncResult
 from coterie._pool.reusable import Settings, Workers, idle
@@ -63,7 +64,9 @@ if TYPE_CHECKING:
 __all__ = ["CoterieBackend", "register"]
 
 
-def register(name: str = "coterie", *, make_default: bool = False) -> None:
+def register(
+    name: str = "coterie", *, make_default: bool = False, settings: bool | Iterable[str] = True
+) -> None:
     """Register the backend with joblib.
 
     Parameters
@@ -72,13 +75,17 @@ def register(name: str = "coterie", *, make_default: bool = False) -> None:
         The backend's name in ``joblib.parallel_config(backend=…)`` and ``joblib.Parallel(backend=…)``.
     make_default : bool, default False
         Whether to make this the default backend of joblib.
+    settings : list of str, optional
+        The `settings` of the calls that give none in ``joblib.parallel_config``. See `CoterieBackend`.
 
     Examples
     --------
     >>> import coterie.joblib
     >>> coterie.joblib.register()
     """
-    register_parallel_backend(name, CoterieBackend, make_default=make_default)
+    selection = parse_selection(settings)
+    create = CoterieBackend if selection is True else functools.partial(CoterieBackend, settings=selection)
+    register_parallel_backend(name, create, make_default=make_default)
     _include_callers()
 
 
@@ -203,6 +210,12 @@ class _Call:
 
     def __call__(self) -> object:
         return self._call()
+
+
+class _ClusterPool(Pool):
+    """The pool of a joblib call on a cluster."""
+
+    _peer = Peer(call=LOKY.call, inherits_state=True)
 
 
 class _SentOnce:
@@ -342,7 +355,7 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             # If all CPUs were requested, the pool gets no fixed size, so that it grows with the cluster.
             size = None if asked in (None, -1) else n_jobs
             options = {"blas_threads": threads, "retries": _RETRIES, "settings": selection} | cluster
-            self._connect = functools.partial(Pool, size, initializer, initargs, **options)
+            self._connect = functools.partial(_ClusterPool, size, initializer, initargs, **options)
             self._pool = self._connect()
             self._sent_once = _SentOnce()
             core = runtime_of(self._pool).backend.cluster

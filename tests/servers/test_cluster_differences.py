@@ -46,7 +46,7 @@ def run(directory: Path, engine: str, main: str, **modules: str) -> str:
         "def there(*call, **options):\n"
         "    with coterie.Pool(1, engine=sys.argv[1], **options) as pool:\n"
         "        try: print(pool.submit(*call).result())\n"
-        "        except coterie.ConfigError as error: print(error)\n" + main
+        "        except coterie.ConfigError as error: print(*str(error).splitlines())\n" + main
     )
     return output_of("-B", directory / "main.py", engine)
 
@@ -159,6 +159,32 @@ def test_a_later_worker_with_another_value_is_refused(tmp_path: Path, server: Da
     usual, other = run(tmp_path, server.address, main, place=place).splitlines()
     assert usual == "None"
     assert "place.OUTPUT" in other
+
+
+def test_of_a_module_that_workers_have_only_the_settings_are_compared(
+    tmp_path: Path, server: DaskServer
+) -> None:
+    server.add_worker(
+        "--no-nanny", before=importing_from(tmp_path, "import os; os.environ['SHOP_HOST'] = 'b'")
+    )
+    shop = """
+import os, time
+STARTED, HOST, RATE, known = time.time(), os.environ.get("SHOP_HOST", "a"), 2, {}
+def charge(x): return known.setdefault(x, RATE * x)
+"""
+    main = "import shop\nshop.charge(1)\nthere(shop.charge, 2)\nshop.RATE = 3\nthere(shop.charge, 3)"
+    result, refusal = run(tmp_path, server.address, main, shop=shop).splitlines()
+    assert result == "4"
+    assert "program's: shop.RATE." in refusal
+    assert "Pool(..., settings=['shop.RATE'])" in refusal
+
+
+def test_of_a_module_whose_source_is_sent_every_difference_is_refused(
+    tmp_path: Path, dask_address: str
+) -> None:
+    shop = "known = {}\ndef count(): return len(known)"
+    main = "import shop\nshop.known[1] = 1\nthere(shop.count)"
+    assert "program's: shop.known." in run(tmp_path, dask_address, main, shop=shop)
 
 
 def test_programs_that_share_a_worker_keep_their_own_modules(tmp_path: Path, server: DaskServer) -> None:

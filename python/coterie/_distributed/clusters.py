@@ -102,7 +102,7 @@ class Cluster(Polled):
         needed = modules.find_referenced(body for _, (body, _), _ in steps).union(
             *{one.modules for one in inputs}
         )
-        check = self.programs.describe(needed, selected_settings.get())
+        check = self.programs.describe(needed, selected_settings.get(), "compute({})")
         options = task_options.get()
         while check.is_due:
             # This task gets the options too, because workers with other resources may have other modules.

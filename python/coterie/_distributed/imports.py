@@ -16,7 +16,7 @@ import pickle
 import socket
 import sys
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextvars import ContextVar
 from importlib.machinery import ModuleSpec, SourceFileLoader
 from importlib.util import decode_source
@@ -27,9 +27,17 @@ from typing import Any, NamedTuple
 from coterie._base.contexts import contextmanager
 from coterie._distributed import modules
 from coterie._distributed.modules import Source
-from coterie._serialization.settings.digests import Digests, create_refusal, digest_module, find_differences
+from coterie._serialization.settings.descriptions import Scope
+from coterie._serialization.settings.digests import (
+    Digests,
+    Variable,
+    create_refusal,
+    digest_module,
+    find_differences,
+)
 from coterie._serialization.settings.named import find_named_variables
 from coterie._serialization.settings.receiver import Receiver
+from coterie._serialization.settings.recognition import Candidates, find_candidates
 from coterie._serialization.settings.snapshots import Recorder, Snapshot
 from coterie.exceptions import ConfigError
 
@@ -39,6 +47,8 @@ Sources = dict[str, Source]
 _TOKEN = os.urandom(8).hex()
 # How many programs a worker remembers to have checked.
 _CHECKED_MAX = 1024
+#: Why every difference in a module is refused.
+REASON = "they run on a cluster"
 _REMEDY = "Leave them out of settings=, and set them in your function."
 
 
@@ -59,6 +69,8 @@ class Program(NamedTuple):
     others: frozenset[str]
     settings: Settings | None
     is_compared: bool
+    #: The call that takes `settings`, with ``{}`` in its place.
+    call: str
     #: The digests that an earlier worker has reported; None asks for a report.
     expected: dict[str, Digests] | None
 
@@ -72,20 +84,22 @@ class Report(NamedTuple):
     token: str
     imported: dict[str, Digests]
     now: dict[str, Digests]
+    #: For the modules that the worker has imported from its own files. Of these, only the settings are compared.
+    candidates: dict[str, Candidates]
     #: The modules that the imports have asked for, although no import statement names them.
     missing: frozenset[str] = frozenset()
 
-    def find_differences(self, expected: dict[str, Digests]) -> list[str]:
-        """Return the names of the globals that had the expected value at neither time."""
+    def find_differences(self, expected: dict[str, Digests]) -> set[Variable]:
+        """Return the variables that had the expected value at neither time."""
         earlier, later = (
             {
-                name
+                variable
                 for module in each
-                for name in find_differences(module, expected.get(module, {}), each[module])
+                for variable in find_differences(module, expected.get(module, {}), each[module])
             }
             for each in (self.imported, self.now)
         )
-        return sorted(earlier & later)
+        return earlier & later
 
     def select(self, expected: dict[str, Digests]) -> dict[str, Digests]:
         """Return the expected digests, but only those that the worker has reported itself."""
@@ -142,7 +156,7 @@ def running(sent: Program | bytes | None) -> Iterator[Report | None]:
     """Prepare for a task, or raise `ConfigError`. Provide a report if the task must return that instead of running."""
     program: Program | None = _load(sent) if isinstance(sent, bytes) else sent
     if program is None or program.sender == this_process():  # a thread of the client has its modules
-        yield Report(program.token, {}, {}) if program is not None and program.expected is None else None
+        yield Report(program.token, {}, {}, {}) if program is not None and program.expected is None else None
         return
     token = current.set(program)
     try:
@@ -166,6 +180,7 @@ class _Worker:
         self._running = 0
         self._checked: set[str] = set()
         self._imported: dict[str, Digests] = {}
+        self._candidates: dict[str, Candidates] = {}
         self._settings: Settings | None = None
         self._receiver: Receiver | None = None
         # The earlier values of the named globals in modules that cannot be imported anew.
@@ -196,22 +211,33 @@ class _Worker:
             self._changed.wait_for(lambda: not self._running)
             self._unload()  # a module may have caught the error
             if program.expected is None:
-                return Report(program.token, {}, {}, missing)
+                return Report(program.token, {}, {}, {}, missing)
             raise _refuse_import(min(missing))
         if self._receiver is None:
-            self._imported |= {name: digest_module(name) for name in names if name not in self._imported}
+            self._remember(name for name in names if name not in self._imported)
         if program.is_compared or program.expected is None:
-            compared = names if program.is_compared else []
-            imported = {name: self._imported[name] for name in compared}
-            report = Report(program.token, imported, {name: digest_module(name) for name in compared})
+            report = self._report(program.token, names if program.is_compared else [])
             if program.expected is None:
                 return report
-            if differences := report.find_differences(program.expected):
-                raise create_refusal(differences)
+            # The program has the first worker's settings. A value that this worker's import does not give is none.
+            differences = report.find_differences(program.expected)
+            if refused := [each for each in differences if each[0] not in report.candidates]:
+                raise create_refusal(refused, program.call, REASON)
         if len(self._checked) >= _CHECKED_MAX:
             self._checked.clear()
         self._checked.add(program.token)
         return None
+
+    def _remember(self, names: Iterable[str]) -> None:
+        for name in names:
+            digests = self._imported[name] = digest_module(name)
+            if vars(sys.modules[name]).get("__loader__") is not _finder:
+                self._candidates[name] = find_candidates(name, digests, Scope())
+
+    def _report(self, token: str, names: list[str]) -> Report:
+        imported = {name: self._imported[name] for name in names}
+        candidates = {name: self._candidates[name] for name in names if name in self._candidates}
+        return Report(token, imported, {name: digest_module(name) for name in names}, candidates)
 
     def _fits(self, program: Program) -> bool:
         return program.settings == self._settings and all(
@@ -225,6 +251,7 @@ class _Worker:
         for name in list(_finder.texts):
             sys.modules.pop(name, None)
             self._imported.pop(name, None)
+            self._candidates.pop(name, None)
         _finder.texts.clear()
         self._checked.clear()
         if self._receiver is not None:

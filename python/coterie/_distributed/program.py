@@ -8,6 +8,7 @@ also names the modules that the imports lack, as one that loads plugins does; th
 from __future__ import annotations
 
 import copy
+import os
 import pickle
 import sys
 import threading
@@ -15,21 +16,54 @@ import uuid
 
 from coterie._distributed import imports, modules
 from coterie._distributed.imports import Program, Report, Settings
-from coterie._serialization.settings.digests import Digester, Digests, create_refusal
+from coterie._serialization.settings.digests import Digester, Digests, Variable, create_refusal
 from coterie._serialization.settings.named import Selection, find_named_variables
+from coterie._serialization.settings.recognition import is_candidate
+from coterie._serialization.settings.second_import import Import, find_repeated
 from coterie._serialization.settings.snapshots import Snapshot
 
 # How many checks a connection remembers.
 _CHECKS_MAX = 32
 
 
+class _Judge:
+    """Digests the program's modules, and decides which differences from a worker's are refused."""
+
+    def __init__(self) -> None:
+        self.digester = Digester()
+        # Whether a second import has repeated a variable's digest in a worker.
+        self._is_repeated: dict[tuple[Variable, bytes | None], bool] = {}
+
+    def select_refused(self, report: Report, differences: set[Variable]) -> set[Variable]:
+        """Return the differences in modules whose source was sent, and those of the others' settings.
+
+        The second import runs on this machine, so that a value such as a host name is no setting.
+        """
+        sent = {each for each in differences if each[0] not in report.candidates}
+        digests = {
+            (module, key): [report.imported[module].get(key), report.now[module].get(key)]
+            for module, key in differences - sent
+            if is_candidate(key, report.candidates[module])
+        }
+        unknown = {each: pair for each, pair in digests.items() if (each, pair[0]) not in self._is_repeated}
+        repeated = find_repeated(Import([*report.imported], dict(os.environ), self.digester.scope), unknown)
+        self._is_repeated |= {(each, pair[0]): each in repeated for each, pair in unknown.items()}
+        return sent | {each for each, pair in digests.items() if self._is_repeated[each, pair[0]]}
+
+
 class Check:
     """The program that tasks carry, and this process's digests, which stay here."""
 
     def __init__(
-        self, digester: Digester, needed: frozenset[str], selection: Selection, settings: Settings | None
+        self,
+        judge: _Judge,
+        needed: frozenset[str],
+        selection: Selection,
+        settings: Settings | None,
+        call: str,
     ) -> None:
-        self._digester = digester
+        self._judge = judge
+        self._call = call
         self._needed = needed
         self._selection = selection
         self._settings = settings
@@ -40,10 +74,19 @@ class Check:
     def _describe(self, token: str) -> tuple[dict[str, Digests], Program]:
         sources = modules.read_needed(self._needed)
         others = frozenset() if self._selection is False else modules.find_own().difference(sources)
-        digests = {name: self._digester.digest_module(name) for name in sources if self._selection is True}
+        digests = {
+            name: self._judge.digester.digest_module(name) for name in sources if self._selection is True
+        }
         expected: dict[str, Digests] | None = None if sources else {}
         return digests, Program(
-            token, imports.this_process(), sources, others, self._settings, bool(digests), expected
+            token,
+            imports.this_process(),
+            sources,
+            others,
+            self._settings,
+            bool(digests),
+            self._call,
+            expected,
         )
 
     def is_current(self, settings: Settings | None) -> bool:
@@ -83,8 +126,8 @@ class Check:
         digests = {module: dict(each) for module, each in self._digests.items()}
         for module, _, name in (each.rpartition(".") for each in self._ignored):
             digests.get(module, {})[name] = None
-        if names := report.find_differences(digests):
-            raise create_refusal(names)
+        if refused := self._judge.select_refused(report, report.find_differences(digests)):
+            raise create_refusal(refused, self._call, imports.REASON)
         if self.is_due:
             self.program = self.program._replace(expected=report.select(digests))
 
@@ -94,15 +137,15 @@ class Programs:
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
-        self._digester = Digester()
-        self._checks: dict[tuple[frozenset[str], Selection], Check] = {}
+        self._judge = _Judge()
+        self._checks: dict[tuple[frozenset[str], Selection, str], Check] = {}
         self._named: dict[tuple[str, ...], _NamedSettings] = {}
 
-    def describe(self, needed: frozenset[str], selection: Selection) -> Check:
-        """Return the check for tasks that refer to the `needed` modules."""
+    def describe(self, needed: frozenset[str], selection: Selection, call: str) -> Check:
+        """Return the check for tasks that refer to the `needed` modules. `call` is that of `Program`."""
         with self._lock:
             if (outer := imports.current.get()) is not None and selection is True:
-                inherited = Check(self._digester, frozenset(), selection, None)
+                inherited = Check(self._judge, frozenset(), selection, None, call)
                 inherited.program = outer  # a task's own computations belong to its client's program
                 return inherited
             settings = None
@@ -110,10 +153,10 @@ class Programs:
                 named = self._named.setdefault(selection, _NamedSettings(selection))
                 settings = named.read()
                 needed |= named.modules
-            check = self._checks.pop((needed, selection), None)
+            check = self._checks.pop((needed, selection, call), None)
             if check is None or not check.is_current(settings):
-                check = Check(self._digester, needed, selection, settings)
-            self._checks[needed, selection] = check
+                check = Check(self._judge, needed, selection, settings, call)
+            self._checks[needed, selection, call] = check
             if len(self._checks) > _CHECKS_MAX:
                 del self._checks[next(iter(self._checks))]
             return check

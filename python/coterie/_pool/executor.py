@@ -34,6 +34,7 @@ from coterie._pool import cpus, stats as statistics
 from coterie._pool.failures import set_cause
 from coterie._pool.functions import ONE, STAR, Function
 from coterie._pool.lazy import Feed, IMapIterator
+from coterie._pool.options import FUTURES
 from coterie._pool.pool import Pool, runtime_for_call, runtime_of
 from coterie._pool.progress import Watcher
 from coterie._pool.results import seconds_until
@@ -346,6 +347,7 @@ class _ExecutorPool(Pool):
     """A pool whose workers start with the first call."""
 
     _is_executor = True
+    _peer = FUTURES
 
 
 class _Computed:

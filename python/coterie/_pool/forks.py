@@ -41,7 +41,10 @@ def obstacle() -> str | None:
     Waits for threads that are importing modules.
     """
     if names := threads.blocking_fork():
-        return f"native threads ({', '.join(names)}) that a forked process would wait for"
+        # Many libraries name their threads after themselves, as in "polars-0".
+        packages = sorted(sys.modules.keys() & {name.replace("_", "-").partition("-")[0] for name in names})
+        owner = f"that {' or '.join(packages)} has started " if packages else ""
+        return f"native threads {owner}({', '.join(names)}), which a forked process would wait for"
     if not wait_unless_stuck(_await_imports, _importing_threads):
         return "another thread that is in the middle of an import, and waits there"
     return None

@@ -35,6 +35,8 @@ class _Frozen:
 class Peer(_Frozen):
     """How the library that a pool stands in for treats the program's state."""
 
+    #: The call that takes `settings`, with ``{}`` in its place, for error messages.
+    call: str
     #: Whether programs expect workers to keep the state of their start: globals, a random seed, connections.
     inherits_state: bool = False
     #: Whether the script's functions carry their globals even to workers that have imported the script.
@@ -43,9 +45,10 @@ class Peer(_Frozen):
     returns_by_value: bool = False
 
 
-MULTIPROCESSING = Peer(inherits_state=True)
-DASK_BAG = Peer(copies_script=True)
-LOKY = Peer(returns_by_value=True)
+MULTIPROCESSING = Peer(call="Pool(..., {})", inherits_state=True)
+FUTURES = Peer(call="Executor(..., {})", inherits_state=True)
+DASK_BAG = Peer(call="compute({})", copies_script=True)
+LOKY = Peer(call="joblib.parallel_config(backend='coterie', {})", returns_by_value=True)
 
 
 class PoolOptions(_Frozen):

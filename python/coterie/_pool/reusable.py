@@ -19,6 +19,7 @@ from coterie._pool.options import LOKY
 from coterie._pool.pool import Pool, runtime_of
 from coterie._pool.starters.interpreters import Interpreter
 from coterie._serialization.settings import calls
+from coterie._serialization.settings.comparison import Policy
 from coterie._serialization.settings.named import Selection
 
 # Every worker needs these modules, so the template imports them once. On macOS it must not, because they load Apple's
@@ -64,7 +65,7 @@ class Workers:
         self.settings = settings
         self._lock = threading.Lock()
         self._pool: Pool | None = None
-        self.publisher = calls.Publisher(settings.selection)
+        self.publisher = calls.Publisher(settings.selection, Policy(LOKY.call))
         # The last version, as `share_settings` has returned it.
         self._shared: calls.Version | None = None
         # Set when `_pool` is ended, which also ends the thread that watches it.

@@ -18,7 +18,7 @@ from coterie._serialization.namespaces import WorkerNamespace
 from coterie._serialization.reducing import Reducers
 from coterie._serialization.settings.constants import Constants
 from coterie._serialization.settings.descriptions import refuse_object
-from coterie._serialization.settings.digests import Digests, digest_module, find_differences
+from coterie._serialization.settings.digests import Digests, digest_module, find_differences, name_global
 from coterie.exceptions import ConfigError
 
 # In a worker: the globals that were the program's before a task ran, which may have changed them since.
@@ -89,9 +89,10 @@ def _compare_and_find(name: str, reason: str, digests: Digests) -> object:
     """Return a definition of this worker's script, or raise `ConfigError` if one of its globals is not the program's."""
     new = {key: each for key, each in digests.items() if key not in _compared}
     if different := find_differences("__main__", new, digest_module("__main__", new)):
+        names = sorted({f"__main__.{name_global(key)}" for _, key in different})
         raise ConfigError(
             f"{name} cannot be sent to the workers with its globals ({reason}), and their import of the script gives "
-            f"other values to {', '.join(sorted(different))}: pass these as arguments, or name them in settings=[…]"
+            f"other values to {', '.join(names)}: pass these as arguments, or name them in settings=[…]"
         )
     _compared.update(new)
     return introspection.inherited(name)

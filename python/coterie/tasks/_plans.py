@@ -23,7 +23,7 @@ from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.connect.interface_sync import Client
 from coterie._pool import forks
 from coterie._serialization import pickler, script
-from coterie._serialization.settings.comparison import Expected, GuardedMain, record_program
+from coterie._serialization.settings.comparison import Expected, GuardedMain, Policy, record_program
 from coterie._serialization.settings.named import Selection
 from coterie._serialization.settings.receiver import Receiver
 from coterie._serialization.settings.snapshots import Snapshot, include_packages
@@ -33,6 +33,7 @@ from coterie.tasks._store import JobStore, worker_client
 
 LOG_FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 _REMEDY = "Set these in an around_process hook, or call work(fork=True)."
+_POLICY = Policy("tasks.work({})", "each job runs in a new interpreter")
 
 # In a job's process, the store that the plan has loaded.
 _loaded: list[JobStore] = []
@@ -136,7 +137,9 @@ def plan_for(
     plan = _choose_start(store, loader)
     if settings is not False and plan.loader and loader is None:
         include_packages([plan.origin, *plan.modules])
-        plan.settings, plan.expected = record_program(settings, GuardedMain() if plan.location else None)
+        plan.settings, plan.expected = record_program(
+            settings, GuardedMain() if plan.location else None, _POLICY
+        )
         plan.logs = _logs.Configuration()
     return plan
 

@@ -58,4 +58,4 @@ for size, settings in map(ast.literal_eval, steps):
     try:
         print(globals()[f"on_{way}"](**{} if settings is None else {"settings": settings}))
     except coterie.ConfigError as error:
-        print(error)
+        print(*str(error).splitlines())

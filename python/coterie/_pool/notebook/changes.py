@@ -207,10 +207,10 @@ def _find_global(variable: _Variable) -> tuple[str, str]:
 
 
 def _digest_variables(variables: Iterable[_Variable]) -> tuple[tuple[str, str, bytes | None], ...]:
-    from coterie._serialization.settings.digests import digest_module  # forked workers do not need it
+    from coterie._serialization.settings.digests import digest_global  # forked workers do not need it
 
     names = dict.fromkeys(map(_find_global, variables))
-    return tuple((module, name, digest_module(module, [name]).get(name)) for module, name in names)
+    return tuple((module, name, digest_global(module, name)) for module, name in names)
 
 
 def _code_in(values: Iterable[object]) -> Iterator[object]:
@@ -299,23 +299,23 @@ def _call_unless_different(
     from coterie._serialization.settings.digests import create_refusal  # forked workers do not need it
 
     names = [
-        f"{module}.{name}"
+        (module, name)
         for module, name, digest in digests
         if name not in record().namespaces.get(module, ({}, set()))[1]
         and digest not in (None, _digest_once(module, name))
     ]
     if names:
-        raise create_refusal(names)
+        raise create_refusal(names, "Pool(..., {})", "they are not forked")
     return function(*args, **kwargs)
 
 
 @functools.cache
 def _digest_once(module: str, name: str) -> bytes | None:
     """Return the digest that a global had before the tasks that use it."""
-    from coterie._serialization.settings.digests import digest_module  # forked workers do not need it
+    from coterie._serialization.settings.digests import digest_global  # forked workers do not need it
 
     import_module(module)
-    return digest_module(module, [name]).get(name)
+    return digest_global(module, name)
 
 
 def _call_with_environment(

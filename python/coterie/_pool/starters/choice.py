@@ -50,21 +50,7 @@ def choose_starter(
         refuse_on_windows(f"the start method {chosen!r}", "use 'spawn', which is the default there")
     kind = "Process" if options.is_executor else "PoolWorker"
     if chosen in ("spawn", "forkserver") or not CAN_FORK:
-        from coterie._pool.starters.interpreters import ByContext  # a pool that forks does not need it
-        from coterie._serialization.imported import ImportedNamespace  # nor this
-
-        spawning = options.context or multiprocessing.get_context("spawn" if chosen == FRESH else chosen)
-        starter: Starter = ByContext(spawning, setup, kind, relay, options.interpreter)
-        has_script = isinstance(starter.main, ImportedNamespace) and not options.peer.copies_script
-        # A notebook's workers follow the program's changes, however they start.
-        is_notebook = kernels.cell() is not None and options.peer.inherits_state
-        is_compared = is_notebook or (_replaces_workers(options) and chosen_method(options.context) != chosen)
-        setup.settings = _dump_settings(options, is_compared=is_compared, has_script=has_script)
-        if options.peer.copies_script:
-            from coterie._serialization.copied import CopiedNamespace  # cloudpickle loads slowly
-
-            starter.main = CopiedNamespace(starter.main, is_compared=options.settings is True)
-        return starter
+        return _start_by_context(options, setup, relay, chosen, kind)
     context: Any = options.context or multiprocessing.get_context("fork")
     name = options.name or context.Process.__name__.replace("Process", kind)
     plan = Plan(setup, context.Process, f"{name}-{{}}")
@@ -77,26 +63,48 @@ def choose_starter(
         forks.warn_of_connections(servers)
         return ForkedTemplate(plan)
     if chosen == FRESH:
-        return _fresh_template(plan, options, servers)
+        return _fresh_template(plan, options, servers, "the pool could not fork its first workers")
     try:
         return _checked_template(plan, servers)
-    except forks.UnsafeForkError:
+    except forks.UnsafeForkError as obstacle:
         if way is not None:
             raise
-        return _fresh_template(plan, options, servers)
+        return _fresh_template(plan, options, servers, f"this process has {obstacle}")
 
 
-def _dump_settings(options: PoolOptions, *, is_compared: bool, has_script: bool) -> bytes | None:
-    """Return `WorkerSetup.settings` for workers that import the program's modules. joblib sends its own with each call."""
-    if (
-        options.interpreter is not None
-        or options.settings is False
-        or (options.settings is True and not is_compared)
-    ):
+def _start_by_context(options: PoolOptions, setup: WorkerSetup, relay: Relay, way: str, kind: str) -> Starter:
+    """Return a starter of workers that multiprocessing spawns, or takes from its fork server."""
+    from coterie._pool.starters.interpreters import ByContext  # a pool that forks does not need it
+    from coterie._serialization.imported import ImportedNamespace  # nor this
+
+    spawning = options.context or multiprocessing.get_context("spawn" if way == FRESH else way)
+    starter: Starter = ByContext(spawning, setup, kind, relay, options.interpreter)
+    has_script = isinstance(starter.main, ImportedNamespace) and not options.peer.copies_script
+    # A notebook's workers follow the program's changes, however they start.
+    is_notebook = kernels.cell() is not None and options.peer.inherits_state
+    if options.settings is not True or (_replaces_workers(options) and chosen_method(options.context) != way):
+        setup.settings = _dump_settings(options, has_script=has_script)
+    elif is_notebook:
+        setup.settings = _dump_settings(options, "they are not forked", has_script=has_script)
+    if options.peer.copies_script:
+        from coterie._serialization.copied import CopiedNamespace  # cloudpickle loads slowly
+
+        starter.main = CopiedNamespace(starter.main, is_compared=options.settings is True)
+    return starter
+
+
+def _dump_settings(options: PoolOptions, reason: str = "", *, has_script: bool) -> bytes | None:
+    """Return `WorkerSetup.settings` for workers that import the program's modules. See `Policy` for `reason`."""
+    if options.interpreter is not None or options.settings is False:  # joblib sends its own with each call
         return None
-    from coterie._serialization.settings.comparison import GuardedMain, record_program  # slow to import
+    from coterie._serialization.settings.comparison import (
+        GuardedMain,
+        Policy,
+        record_program,
+    )  # slow to import
 
-    return pickle.dumps(record_program(options.settings, GuardedMain() if has_script else None))
+    main = GuardedMain() if has_script else None
+    return pickle.dumps(record_program(options.settings, main, Policy(options.peer.call, reason)))
 
 
 def _first_way(options: PoolOptions) -> str:
@@ -132,11 +140,11 @@ def _checked_template(plan: Plan, servers: list[str]) -> Starter:
     raise forks.UnsafeForkError(obstacle)
 
 
-def _fresh_template(plan: Plan, options: PoolOptions, servers: list[str]) -> Starter:
+def _fresh_template(plan: Plan, options: PoolOptions, servers: list[str], reason: str) -> Starter:
     """Start a template in a new interpreter, unless the initializer's arguments can only be inherited."""
     from coterie._pool.starters.interpreters import FreshTemplate, Interpreter  # seldom needed
 
-    plan.setup.settings = _dump_settings(options, is_compared=True, has_script=False)
+    plan.setup.settings = _dump_settings(options, reason, has_script=False)
     try:
         return FreshTemplate(plan, options.interpreter or Interpreter())
     except (RuntimeError, TypeError, AttributeError, pickle.PicklingError) as error:

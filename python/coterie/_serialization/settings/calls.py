@@ -13,8 +13,8 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from coterie._base.system.workers import CAN_FORK
-from coterie._serialization.settings.comparison import Expected, create_digester, read_expected
-from coterie._serialization.settings.digests import Digester
+from coterie._serialization.settings.comparison import Expected, Policy, create_digester, read_expected
+from coterie._serialization.settings.digests import Digester, Variable
 from coterie._serialization.settings.named import Selection
 from coterie._serialization.settings.receiver import Receiver
 from coterie._serialization.settings.snapshots import Recorder, Snapshot
@@ -47,6 +47,8 @@ class Report(NamedTuple):
     problems: list[str]
     #: The seconds that applying the settings has taken, less those of the call.
     excess: float
+    #: The variables that are each process's own, so that the program need not read them again.
+    own_variables: set[Variable]
 
 
 class _Excess:
@@ -66,11 +68,13 @@ class _Excess:
 class Publisher:
     """Numbers the snapshots for one pool. If `selection` is False, its version is empty."""
 
-    def __init__(self, selection: Selection) -> None:
+    def __init__(self, selection: Selection, policy: Policy) -> None:
+        self._policy = policy
         self._selection = selection
         self._specs: dict[str, object] = {}
         self._recorder = self._create_recorder()
         self._digester = Digester()
+        self._own_variables: set[Variable] = set()
         self._lock = threading.Lock()
         self._snapshot: Snapshot | None = None
         self._expected: Expected | None = None
@@ -98,7 +102,10 @@ class Publisher:
             self._specs |= {name: _read_spec(name) for name in modules - self._specs.keys()}
             if self._snapshot is None or snapshot.own_modules != self._snapshot.own_modules:
                 self._digester = create_digester(snapshot)
-            expected = read_expected(snapshot, self._digester) if self._selection is True else None
+            self._digester.ignore(self._own_variables)
+            expected = (
+                read_expected(snapshot, self._digester, self._policy) if self._selection is True else None
+            )
             if (snapshot, expected) != (self._snapshot, self._expected):
                 if self.are_workers_bound and self._snapshot is not None:
                     current = _list_globals(snapshot, expected)
@@ -115,6 +122,7 @@ class Publisher:
 
     def read_report(self, report: Report) -> list[str]:
         """Return the warnings that a worker's report calls for."""
+        self._own_variables |= report.own_variables
         self._restarting.new += report.excess
         if self._restart_time is not None:  # the wait for this report, without its call
             self._restarting.new += time.monotonic() - self._restart_time + report.excess
@@ -137,12 +145,14 @@ class Publisher:
                 return False
             linecache.checkcache()
             self._specs = {}
+            self._own_variables = set()
+            self._digester = Digester(self._digester.scope)
             self._recorder = self._create_recorder()
             return True
 
 
 def _list_globals(snapshot: Snapshot, expected: Expected | None) -> Mapping[str, object]:
-    return snapshot.modules if expected is None else expected.whole | expected.partial
+    return snapshot.modules if expected is None else expected.digests
 
 
 def _read_spec(module: str) -> object:
@@ -198,7 +208,8 @@ def run_call(version: Version, pickled: bytes, *buffers: Any) -> tuple[object, R
         raise
     if receiver.refusal is not None:
         raise receiver.refusal
-    return result, Report(receiver.take_problems(), applying - (time.monotonic() - start))
+    excess = applying - (time.monotonic() - start)
+    return result, Report(receiver.take_problems(), excess, receiver.take_own_variables())
 
 
 def _load_call(pickled: bytes, buffers: tuple[Any, ...]) -> Any:

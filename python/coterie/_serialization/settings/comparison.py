@@ -3,41 +3,51 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from types import FunctionType
 from typing import Any, NamedTuple
 
-from coterie._base.inspection.bytecode import operand_names
 from coterie._base.inspection.objects import read_namespace
 from coterie._serialization import introspection, script
-from coterie._serialization.fingerprints import ATOMS
 from coterie._serialization.namespaces import WorkerNamespace
-from coterie._serialization.settings.assignments import read_assignments, split_module
 from coterie._serialization.settings.descriptions import Scope
 from coterie._serialization.settings.digests import (
     RESULT,
     Digester,
     Digests,
+    Variable,
     create_refusal,
     digest_module,
     find_differences,
+    name_global,
 )
-from coterie._serialization.settings.libraries import ACCESSORS
 from coterie._serialization.settings.named import Selection
-from coterie._serialization.settings.snapshots import Recorder, Snapshot, is_excluded
+from coterie._serialization.settings.recognition import Candidates, find_candidates, is_candidate
+from coterie._serialization.settings.second_import import Import, find_repeated
+from coterie._serialization.settings.snapshots import Recorder, Snapshot
 
 _MISSING = object()
 
 
-class Expected(NamedTuple):
-    """The program's digests, by module."""
+class Policy(NamedTuple):
+    """What workers compare, and what their refusal says."""
 
-    #: Those of its own modules, and the installed packages that count as its own.
-    whole: dict[str, Digests]
-    packages: frozenset[str]
-    #: Those of the script and of libraries, of which only these globals are compared.
-    partial: dict[str, Digests]
+    #: The call that takes `settings`, with ``{}`` in its place.
+    call: str
+    #: Why the workers import, although the program may expect a fork. Then every difference is refused. If it is
+    #: empty, the peer imports too, and only settings are compared.
+    reason: str = ""
+
+
+class Expected(NamedTuple):
+    """The program's digests."""
+
+    #: By module. Of the script, only the globals that its functions use are compared.
+    digests: dict[str, Digests]
+    scope: Scope
+    policy: Policy
 
 
 class GuardedMain(WorkerNamespace):
@@ -60,12 +70,17 @@ class GuardedMain(WorkerNamespace):
         )
 
 
-def record_program(selection: Selection, main: GuardedMain | None) -> tuple[Snapshot, Expected | None]:
+def record_program(
+    selection: Selection, main: GuardedMain | None, policy: Policy
+) -> tuple[Snapshot, Expected | None]:
     """Return the arguments of a `Receiver`. `main` is given if the workers import the script."""
     snapshot = Recorder(selection if isinstance(selection, tuple) else (), main).take_snapshot()
     if selection is not True:
         return snapshot, None
-    return snapshot, read_expected(snapshot, create_digester(snapshot), has_script=main is not None)
+    expected = read_expected(snapshot, create_digester(snapshot), policy)
+    if main is not None:
+        expected.digests["__main__"] = digest_module("__main__", script.find_used_globals(), expected.scope)
+    return snapshot, expected
 
 
 def create_digester(snapshot: Snapshot) -> Digester:
@@ -73,44 +88,18 @@ def create_digester(snapshot: Snapshot) -> Digester:
     return Digester(Scope(frozenset(name.partition(".")[0] for name in snapshot.own_modules)))
 
 
-def read_expected(snapshot: Snapshot, digester: Digester, *, has_script: bool = False) -> Expected:
-    """Digest the program's globals. `has_script` says whether the workers import the script."""
-    own = snapshot.own_modules
-    whole = {name: digester.digest_module(name) for name in own if name in sys.modules}
-    names: dict[str, set[str]] = {"__main__": script.find_used_globals()} if has_script else {}
-    for module, name in _find_library_globals(own):
-        names.setdefault(module, set()).add(name)
-    partial = {module: digest_module(module, each, digester.scope) for module, each in names.items()}
-    return Expected(whole, frozenset(digester.scope.packages), partial)
+def read_expected(snapshot: Snapshot, digester: Digester, policy: Policy) -> Expected:
+    """Digest the globals of the program's modules."""
+    digests = {name: digester.digest_module(name) for name in snapshot.own_modules if name in sys.modules}
+    return Expected(digests, digester.scope, policy)
 
 
-def _find_library_globals(own: frozenset[str]) -> Iterator[tuple[str, str]]:
-    """Yield the globals of libraries that the running modules assign, themselves or through a function that they call."""
-    frames = script.walk_stack(sys._getframe())  # noqa: SLF001 - documented, despite its name
-    running = {"__main__", *own.intersection(introspection.module_name(each.f_globals) for each in frames)}
-    called = {split_module(dotted)[0] for module in running for dotted in read_assignments(module).called}
-    for source in map(read_assignments, running | (called & own)):
-        changed = source.assigned | {dotted[:-1] for dotted in source.called if dotted[-1:] == ("update",)}
-        for dotted in changed | source.called:
-            module, names = split_module(dotted)
-            if not names or module in own or module == "__main__":
-                continue
-            value = vars(sys.modules[module]).get(names[0], _MISSING)
-            if not _is_compared_library(module):  # its objects, such as `sys.stdout`, belong to one process
-                if dotted in source.assigned and type(value) in ATOMS:
-                    yield module, names[0]
-            elif dotted in changed:
-                yield module, names[0]
-            elif type(value) is FunctionType:
-                namespace = value.__globals__
-                if _is_compared_library(owner := introspection.module_name(namespace)):
-                    stored = operand_names(value.__code__, "STORE_GLOBAL")
-                    yield from ((owner, name) for name in stored if type(namespace.get(name)) in ATOMS)
+class _Imported(NamedTuple):
+    """A module as it was after its import."""
 
-
-def _is_compared_library(module: str) -> bool:
-    """Return whether a module is a library's whose options do not reach the workers in any case."""
-    return module in sys.modules and module not in ACCESSORS and not is_excluded(module)
+    digests: Digests
+    candidates: Candidates
+    origin: Import
 
 
 class Comparison:
@@ -118,14 +107,17 @@ class Comparison:
 
     def __init__(self, expected: Expected) -> None:
         self._expected = expected
-        self._imported: dict[str, Digests] = {}
+        self._imported: dict[str, _Imported] = {}
         # The modules that have passed since the last `update`.
         self._passed: set[str] = set()
         # Until the initializer has run: the globals that differ, with the objects that the import gave them.
         self._differing: dict[str, dict[str, object]] = {}
+        # Whether a second import has repeated the value of a variable.
+        self._is_repeated: dict[Variable, bool] = {}
+        self._unreported: set[Variable] = set()
 
     def __contains__(self, module: str) -> bool:
-        return module in self._expected.whole or module in self._expected.partial
+        return module in self._expected.digests
 
     def update(self, expected: Expected) -> None:
         """Compare with newer digests from now on."""
@@ -134,71 +126,94 @@ class Comparison:
 
     def list_pending(self) -> list[str]:
         """Return the modules that may be imported, and have not passed yet."""
-        expected = self._expected.whole.keys() | self._expected.partial.keys()
-        return sorted((expected - self._passed) & sys.modules.copy().keys())
+        return sorted((self._expected.digests.keys() - self._passed) & sys.modules.copy().keys())
+
+    def take_own_variables(self) -> set[Variable]:
+        """Return the variables that have differed without being settings, since the last call."""
+        variables, self._unreported = self._unreported, set()
+        return variables
 
     def remember(self, modules: Iterable[str]) -> None:
         """Note the differences of modules that are imported before the initializer has ended."""
-        for module in set(modules) - self._imported.keys():
-            if names := [each.rpartition(".")[2] for each in self._compare(module)]:
-                variables = vars(sys.modules[module])
-                self._differing[module] = {name: variables.get(name, _MISSING) for name in names}
+        for module, key in self._compare(set(modules) - self._imported.keys()):
+            name = name_global(key)
+            self._differing.setdefault(module, {})[name] = vars(sys.modules[module]).get(name, _MISSING)
 
     def accept_initialized(self) -> None:
         """Accept the globals that the initializer has assigned, and those that it has made equal to the program's."""
         while self._differing:
             module, before = self._differing.popitem()
             variables = vars(sys.modules[module])
-            digests = self._digest(module)
-            wanted = self._read_wanted(module)
+            imported, now = self._imported[module].digests, self._digest(module)
+            wanted = self._expected.digests[module]
             for name, value in before.items():
                 if variables.get(name, _MISSING) is not value:
-                    self._imported[module][name] = None
-                for key in (name, name + RESULT):
-                    if key in wanted and digests.get(key) == wanted[key]:
-                        self._imported[module][key] = None
+                    imported[name] = None
+            for _, key in find_differences(module, wanted, imported):
+                if now.get(key) == wanted.get(key):
+                    imported[key] = None
 
-    def check(self, modules: Iterable[str]) -> None:
-        """Raise `ConfigError` if a global of these imported modules differs."""
-        differences = {module: self._compare(module) for module in modules}
-        self._passed.update(module for module, names in differences.items() if not names)
-        if names := [name for each in differences.values() for name in each]:
-            raise create_refusal(names)
+    def check(self, modules: list[str]) -> None:
+        """Raise `ConfigError` if a global of these imported modules differs, and the policy refuses that."""
+        refused = differences = self._compare(modules)
+        if not self._expected.policy.reason:
+            refused = self._select_settings(differences)
+            self._unreported |= differences - refused
+        self._passed |= set(modules) - {module for module, _ in refused}
+        if refused:
+            raise create_refusal(refused, *self._expected.policy)
 
     def forget_refused(self, modules: Iterable[str]) -> None:
         """Undo the import of those of the program's modules that have not passed, so that each import is refused."""
-        for module in self._expected.whole.keys() & set(modules) - self._passed:
+        for module in set(modules) - self._passed - {"__main__"}:
             package, _, name = module.rpartition(".")
             read_namespace(sys.modules.get(package)).pop(name, None)
             sys.modules.pop(module, None)
             del self._imported[module]
 
-    def _compare(self, module: str) -> list[str]:
-        wanted = self._read_wanted(module)
-        if module not in self._imported:
-            self._imported[module] = self._digest(module)
-        own = self._imported[module]
-        is_partial = module in self._expected.partial
-        # The program may have begun to send these after this process has imported the module.
-        if late := {name for name in wanted.keys() - own.keys() if is_partial or name.endswith(RESULT)}:
-            own |= {name: each for name, each in self._digest(module).items() if name in late}
-        if is_partial:
-            own = {name: each for name, each in own.items() if name in wanted}
-        return [] if own == wanted else find_differences(module, wanted, own)
+    def _select_settings(self, variables: set[Variable]) -> set[Variable]:
+        candidates = {each for each in variables if is_candidate(each[1], self._imported[each[0]].candidates)}
+        while unknown := candidates - self._is_repeated.keys():
+            # A module that was imported later may change an earlier one, so each import is repeated as it was.
+            origin = self._imported[min(unknown)[0]].origin
+            digests = {
+                (module, key): [self._imported[module].digests.get(key)]
+                for module, key in unknown
+                if self._imported[module].origin is origin
+            }
+            repeated = find_repeated(origin, digests)
+            self._is_repeated |= {each: each in repeated for each in digests}
+        return set(filter(self._is_repeated.get, candidates))
 
-    def _read_wanted(self, module: str) -> Digests:
-        return self._expected.whole.get(module) or self._expected.partial.get(module, {})
+    def _compare(self, modules: Iterable[str]) -> set[Variable]:
+        expected = self._expected
+        origin = None
+        differences: set[Variable] = set()
+        for module in modules:
+            if module not in self._imported:
+                origin = origin or self._describe_import()
+                own = self._digest(module)
+                candidates = {} if expected.policy.reason else find_candidates(module, own, expected.scope)
+                self._imported[module] = _Imported(own, candidates, origin)
+            wanted, own = expected.digests[module], self._imported[module].digests
+            if own != wanted:
+                differences.update(find_differences(module, wanted, own))
+        return differences
+
+    def _describe_import(self) -> Import:
+        modules = [name for name in sys.modules.copy() if name in self]
+        return Import(modules, dict(os.environ), self._expected.scope)
 
     def _digest(self, module: str) -> Digests:
-        wanted = self._read_wanted(module)
+        wanted = self._expected.digests[module]
         variables = vars(sys.modules[module])
+        # The program may have changed the result of a cached function, so this process needs one to compare.
+        results = [key for key in wanted if key.endswith(RESULT) and self._expected.policy.reason]
         with contextlib.ExitStack() as undo:
-            # The program may have changed the result of a cached function, so this process needs one to compare.
-            for key in (each for each in wanted if each.endswith(RESULT)):
-                getter: Any = variables.get(key.removesuffix(RESULT))
+            for key in results:
+                getter: Any = variables.get(name_global(key))
                 if type(getter) is introspection.Cached and not getter.cache_info().currsize:
                     undo.callback(getter.cache_clear)
                     with contextlib.suppress(Exception):  # it may need what an initializer sets up
                         getter()
-            names = wanted if module in self._expected.partial else None
-            return digest_module(module, names, Scope(self._expected.packages))
+            return digest_module(module, wanted if module == "__main__" else None, self._expected.scope)

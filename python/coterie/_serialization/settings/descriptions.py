@@ -116,6 +116,10 @@ class Scope(NamedTuple):
             name.partition(".")[0] in self.packages or is_user_code(module)
         )
 
+    def has_class(self, kind: type) -> bool:
+        """Return whether a class is the program's."""
+        return str(kind.__module__).partition(".")[0] in self.packages or is_user_code(kind)
+
 
 class Describer:
     """Describes objects at one moment, for the receiver that `main` describes. Without one, it pickles nothing."""
@@ -415,6 +419,16 @@ def is_constant(value: Any) -> bool:
     return type(value) is logging.Logger or (is_value and is_standard(type(value)))
 
 
+def is_proxy(value: object) -> bool:
+    """Return whether an object stands for another one, which any use of it may load."""
+    return any("__class__" in vars(each) for each in type(value).__mro__[:-1])
+
+
+def name_logger(logger: logging.Logger) -> str:
+    """Return a logger's name as it is in the program. A worker imports the script under another name."""
+    return logger.name.replace("__mp_main__", "__main__")
+
+
 def is_standard(kind: type) -> bool:
     """Return whether a class belongs to the standard library."""
     return str(kind.__module__).partition(".")[0] in sys.stdlib_module_names
@@ -481,6 +495,8 @@ class _PlainPickler(pickle.Pickler):
             return NotImplemented
         if issubclass(kind, DEFINITIONS):
             return str, (name_kind(thing),)
+        if issubclass(kind, logging.Logger):
+            return str, (name_logger(thing),)
         self._count += 1
         if self._count > _OBJECTS_MAX or (kind not in self._kinds and is_resource(thing)):
             refuse_object(thing)

@@ -19,13 +19,12 @@ import pickle
 import re
 import sys
 import weakref
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from contextvars import ContextVar
 from types import BuiltinFunctionType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
 from coterie._base.inspection.objects import read_namespace, stored_attributes
-from coterie._base.inspection.origins import is_user_code
 from coterie._serialization import introspection
 from coterie._serialization.fingerprints import ATOMS, is_generator
 from coterie._serialization.settings.descriptions import (
@@ -34,15 +33,20 @@ from coterie._serialization.settings.descriptions import (
     Scope,
     is_constant,
     is_filled_getter,
+    is_proxy,
     is_resource,
     is_standard,
     name_kind,
+    name_logger,
     read_parts,
 )
 from coterie.exceptions import ConfigError
 
-#: The digest of each global of a module. None stands for a global that is not compared.
+#: The digest of each global of a module. None stands for a global that is not compared. The attributes of the
+#: program's classes and of their instances have their own keys, such as ``options.rate``.
 Digests = dict[str, bytes | None]
+#: A module, and a key of its digests.
+Variable = tuple[str, str]
 #: Follows the name of a cached function without parameters, as the key of its result.
 RESULT = "()"
 
@@ -64,28 +68,48 @@ def digest_module(module: str, names: Iterable[str] | None = None, scope: Scope 
     return _Summarizer(scope or Scope(), module).digest_globals(names)
 
 
-def find_differences(module: str, ours: Digests, theirs: Digests) -> list[str]:
-    """Return the full names of the globals that differ between the program, which is `ours`, and a worker."""
-    names = []
-    for name in ours | theirs:
-        digests = [each[name] for each in (ours, theirs) if name in each]
-        if None in digests or ours.get(name) == theirs.get(name):
+def digest_global(module: str, name: str) -> bytes | None:
+    """Return one digest for a global and its attributes, or None if it is missing or not compared."""
+    digests = digest_module(module, [name])
+    digests.pop(name + RESULT, None)
+    return digests.get(name) and _hash(sorted(digests.items()))
+
+
+def find_differences(module: str, ours: Digests, theirs: Digests) -> list[Variable]:
+    """Return the variables that differ between the program, which is `ours`, and a worker."""
+    variables = []
+    for key in ours | theirs:
+        digests = [each[key] for each in (ours, theirs) if key in each]
+        if None in digests or ours.get(key) == theirs.get(key):
             continue
+        name, _, attribute = key.partition(".")
+        if attribute and not (ours.get(name) and theirs.get(name)):
+            continue  # the global itself decides
         # A reload leaves old definitions behind, and a worker that needs one fails by itself.
-        if len(digests) == 2 or not (name.endswith(RESULT) or (digests[0] or b"").startswith(_DEFINITION)):
-            names.append(f"{module}.{name.removesuffix(RESULT)}")
-    return list(dict.fromkeys(names))
+        if len(digests) == 2 or not (key.endswith(RESULT) or (digests[0] or b"").startswith(_DEFINITION)):
+            variables.append((module, key))
+    return variables
 
 
-def create_refusal(names: Iterable[str]) -> ConfigError:
-    """Return the error for globals that differ."""
-    listed = sorted(set(names))
-    more = f" and {len(listed) - _NAMES_SHOWN} more" if len(listed) > _NAMES_SHOWN else ""
+def name_global(key: str) -> str:
+    """Return the global that a key of `Digests` belongs to."""
+    return key.partition(".")[0].removesuffix(RESULT)
+
+
+def create_refusal(variables: Iterable[Variable], call: str, reason: str = "") -> ConfigError:
+    """Return the error for variables that differ.
+
+    `call` is the call that takes `settings`, with ``{}`` in its place. `reason` says why the workers import.
+    """
+    names = sorted({f"{module}.{name_global(key)}" for module, key in variables})
+    more = f" and {len(names) - _NAMES_SHOWN} more" if len(names) > _NAMES_SHOWN else ""
     return ConfigError(
-        f"the workers import your modules again, and these globals then differ from the program's: "
-        f"{', '.join(listed[:_NAMES_SHOWN])}{more}. Name those that the workers need from the program, as in "
-        "settings=['module.NAME'], or give settings=[] if none matters. Leave out what each process must have for "
-        "itself, such as connections, buffers, and flags that say that something is set up."
+        f"the workers import your modules again{reason and f', because {reason}'}, and these globals then differ from "
+        f"the program's: {', '.join(names[:_NAMES_SHOWN])}{more}. "
+        "Either send the program's values, or let the workers keep their own:\n"
+        f"    {call.format(f'settings={names[:_NAMES_SHOWN]}')}\n"
+        f"    {call.format('settings=[]')}\n"
+        "Do not send what each process must have for itself, such as connections, and flags that say that something is set up."
     )
 
 
@@ -96,6 +120,13 @@ class Digester:
         self.scope = scope or Scope()
         # For each module: its digests, what has read it, and the objects that it held.
         self._cache: dict[str, tuple[Digests, _Summarizer, list[object]]] = {}
+        self._ignored: set[Variable] = set()
+
+    def ignore(self, variables: Iterable[Variable]) -> None:
+        """Stop reading these variables."""
+        for module, key in set(variables) - self._ignored:
+            self._ignored.add((module, key))
+            self._cache.pop(module, None)
 
     def digest_module(self, module: str) -> Digests:
         """Return the digests of an imported module's globals."""
@@ -105,7 +136,7 @@ class Digester:
             if len(current) == len(held) and all(map(operator.is_, current, held)):
                 return digests
             del self._cache[module]
-        summarizer = _Summarizer(self.scope, module)
+        summarizer = _Summarizer(self.scope, module, self._ignored)
         digests = summarizer.digest_globals(None)
         if summarizer.is_plain:
             self._cache[module] = digests, summarizer, summarizer.list_held()
@@ -115,8 +146,9 @@ class Digester:
 class _Summarizer:
     """Turns the globals of one module into built-in data that holds no address."""
 
-    def __init__(self, scope: Scope, module: str) -> None:
+    def __init__(self, scope: Scope, module: str, ignored: Container[Variable] = ()) -> None:
         self._scope = scope
+        self._ignored = ignored
         self._module = module
         #: The containers that were read, and whether nothing can change unless the objects in one of them do.
         self.containers: list[Any] = [vars(sys.modules[module])]
@@ -143,22 +175,49 @@ class _Summarizer:
         self._variables = variables
         digests: Digests = {}
         for name, value in variables.items():
-            kind = type(value)
-            if type(name) is not str or name.startswith(("__", "@")):  # Python's and pytest's
-                continue
-            if kind in ATOMS:
-                digests[name] = _hash(value)
-            elif kind is FunctionType and not value.__closure__:
-                digests[name] = _DEFINITION + _name_function(value).encode()
-            elif self._is_exempt(name, value):
-                digests[name] = None
-            else:
-                digests[name] = (_DEFINITION if issubclass(kind, DEFINITIONS) else b"") + self._digest(value)
-                if kind is introspection.Cached and value.__module__ == self._module:
-                    self.is_plain = False
-                    if is_filled_getter(value) and self._is_settable(value()):
-                        digests[name + RESULT] = self._digest(value())
+            if type(name) is str and not name.startswith(("__", "@")):  # Python's and pytest's
+                digests |= self._digest_global(name, value)
         return digests
+
+    def _digest_global(self, name: str, value: Any) -> Digests:
+        kind = type(value)
+        if (self._module, name) in self._ignored:
+            return {name: None}
+        if kind in ATOMS:
+            return {name: _hash(value)}
+        if kind is FunctionType and not value.__closure__:
+            return {name: _DEFINITION + _name_function(value).encode()}
+        if self._is_exempt(name, value):
+            return {name: None}
+        if issubclass(kind, type) or self._is_record(value):
+            return self._digest_attributes(name, value)
+        digests: Digests = {
+            name: (_DEFINITION if issubclass(kind, DEFINITIONS) else b"") + self._digest(value)
+        }
+        is_compared = (self._module, name + RESULT) not in self._ignored
+        if kind is introspection.Cached and value.__module__ == self._module and is_compared:
+            self.is_plain = False
+            if is_filled_getter(value) and self._is_settable(value()):
+                digests[name + RESULT] = self._digest(value())
+        return digests
+
+    def _digest_attributes(self, name: str, value: Any) -> Digests:
+        """Digest a class or a record. Each attribute but the methods gets its own key, because it may be a memo."""
+        is_class = issubclass(type(value), type)
+        self.is_plain &= is_class
+        attributes = self._read_class(value) if is_class else stored_attributes(value)
+        methods = {key: each for key, each in attributes.items() if is_class and type(each) is FunctionType}
+        whole = self._digest((name_kind(value), None if is_class else self._find_name(value), methods))
+        digests: Digests = {name: _DEFINITION + whole if is_class else whole}
+        for attribute in attributes.keys() - methods.keys():
+            key = f"{name}.{attribute}"
+            is_ignored = (self._module, key) in self._ignored
+            digests[key] = None if is_ignored else self._digest(attributes[attribute])
+        return digests
+
+    def _is_record(self, value: object) -> bool:
+        """Return whether an object consists of attributes that the program has defined."""
+        return all(map(self._is_own_or_plain, type(value).__mro__)) and not is_proxy(value)
 
     def _is_exempt(self, name: str, value: object) -> bool:
         if type(value) is ModuleType:  # a worker imports only the submodules that it needs
@@ -166,14 +225,15 @@ class _Summarizer:
         packages = itertools.accumulate(str(type(value).__module__).split("."), "{}.{}".format)
         owners = (sys.modules.get(each) for each in packages if each != self._module)
         if any(read_namespace(each).get(name) is value for each in owners):
-            return not self._is_own(
-                type(value)
-            )  # a library's own state, as after `from django.apps import apps`
+            # A library's own state, as after `from django.apps import apps`.
+            return not self._scope.has_class(type(value))
         # Django fills in this dict at its first use, and its settings reach the workers in any case.
         return name == "DATABASES" and "django.conf" in sys.modules
 
     def _is_settable(self, value: object) -> bool:
-        return type(value) in (dict, list, set) or (self._is_own(type(value)) and not is_resource(value))
+        return type(value) in (dict, list, set) or (
+            self._scope.has_class(type(value)) and not is_resource(value)
+        )
 
     def _digest(self, value: object) -> bytes:
         self._seen = {}
@@ -230,21 +290,23 @@ class _Summarizer:
             }
         if issubclass(kind, (ModuleType, introspection.Cached)):
             return name_kind(value)
-        if issubclass(kind, (logging.Logger, enum.Enum)) or kind is BuiltinFunctionType:
+        if issubclass(kind, logging.Logger):
+            return name_kind(value), name_logger(value)
+        if issubclass(kind, enum.Enum) or kind is BuiltinFunctionType:
             return name_kind(value), getattr(value, "name", None) or getattr(value, "__name__", repr(value))
         if kind is re.Pattern:
             return value.pattern, value.flags
-        if any("__class__" in vars(each) for each in kind.__mro__[:-1]):
-            return name_kind(value)  # a proxy, which would load its target
+        if is_proxy(value):
+            return name_kind(value)
         self.is_plain = self.is_plain and is_constant(value)
         if is_generator(value):
             return pickle.dumps(value)
         if kind is ContextVar:
             return self._summarize(read_parts(value))
         if issubclass(kind, _CONTAINERS):
-            attributes = stored_attributes(value) if self._is_own(kind) else None
+            attributes = stored_attributes(value) if self._scope.has_class(kind) else None
             return name_kind(value), self._summarize_items(value), self._summarize(attributes)
-        if kind is SimpleNamespace or all(map(self._is_own_or_plain, kind.__mro__)):
+        if kind is SimpleNamespace or self._is_record(value):
             return name_kind(value), self._find_name(value), self._summarize(stored_attributes(value))
         return name_kind(value), self._summarize_foreign(value)
 
@@ -292,11 +354,10 @@ class _Summarizer:
             and (type(each) is FunctionType or not hasattr(type(each), "__get__"))
         }
 
-    def _is_own(self, kind: type) -> bool:
-        return kind.__module__.partition(".")[0] in self._scope.packages or is_user_code(kind)
-
     def _is_own_or_plain(self, kind: type) -> bool:
-        return kind is object or kind.__name__ in ("ABC", "Generic", "Protocol") or self._is_own(kind)
+        return (
+            kind is object or kind.__name__ in ("ABC", "Generic", "Protocol") or self._scope.has_class(kind)
+        )
 
 
 def _read_target(value: Any) -> object:

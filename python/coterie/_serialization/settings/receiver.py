@@ -15,6 +15,7 @@ from coterie._base.contexts import contextmanager
 from coterie._serialization.namespaces import WorkerNamespace
 from coterie._serialization.settings.comparison import Comparison, Expected
 from coterie._serialization.settings.descriptions import Describer, Description, read_parts
+from coterie._serialization.settings.digests import Variable
 from coterie._serialization.settings.identities import pair_unnamed
 from coterie._serialization.settings.libraries import ACCESSORS, awaits_configuration, set_up_django
 from coterie._serialization.settings.merging import MISSING, ModuleMerge, ObjectPairs, Path
@@ -177,6 +178,10 @@ class Receiver:
         problems = [each for each in self._problems if each not in self._reported]
         self._reported.update(problems)
         return problems
+
+    def take_own_variables(self) -> set[Variable]:
+        """Return the variables that have differed without being settings, since the last call."""
+        return set() if self._comparison is None else self._comparison.take_own_variables()
 
     def _check_calls(self) -> None:
         if not self._executing:  # another thread's import may have made the changes

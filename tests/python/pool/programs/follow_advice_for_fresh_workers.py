@@ -38,5 +38,7 @@ if __name__ == "__main__":
     try:
         call()
     except coterie.ConfigError as error:
-        print("refused" if "rules.LIMIT, rules.lock" in str(error) else error)
+        # The standard library's executor spawns too, so the lock is each process's own there.
+        names = "rules.LIMIT." if call is on_spawning_executor else "rules.LIMIT, rules.lock."
+        print("refused" if f"program's: {names}" in str(error) else error)
     print(call(settings=["rules.LIMIT"]), call(settings=[]))

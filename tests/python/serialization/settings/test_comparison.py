@@ -43,6 +43,21 @@ class Client:
 """
 
 
+# These are each process's own where the peer imports too.
+NO_SETTINGS = {
+    "added",
+    "cached",
+    "client",
+    "closure",
+    "connection",
+    "database",
+    "file",
+    "locked",
+    "patched",
+    "sentinel",
+}
+
+
 def test_each_kind_of_change_is_refused_by_its_name(runner, tmp_path):
     install(tmp_path, "web.py", WEB)
     modules = {name: source for name, (source, _) in CHANGES.items()}
@@ -51,7 +66,8 @@ def test_each_kind_of_change_is_refused_by_its_name(runner, tmp_path):
     definitions = f"import {', '.join(CHANGES)}\nfrom shop import look\n{ATTEMPT}"
     main = f"print(attempt())\n{changes}\nprint(attempt())\nprint(attempt(settings=[]))"
     outputs = run_program(tmp_path, runner, definitions, main, shop=shop, **modules)
-    assert outputs == (f"1\n{', '.join(f'{name}.it' for name in sorted(CHANGES))}\n1\n", "")
+    refused = CHANGES.keys() - NO_SETTINGS if runner == "joblib" else CHANGES
+    assert outputs == (f"1\n{', '.join(f'{name}.it' for name in sorted(refused))}\n1\n", "")
 
 
 def test_a_program_that_only_uses_its_globals_needs_no_argument(runner, tmp_path):
@@ -71,9 +87,7 @@ session = orm.scoped_session(orm.sessionmaker(engine))
 def look(): return session.scalar(sa.text("select 1"))
 """
     main = "print(look(), run())\nshop.session.remove()\nshop.session.configure(bind=shop.sa.create_engine('sqlite:///b'))\nprint(attempt())"
-    outputs = run_program(
-        tmp_path, "joblib", f"import shop\nfrom shop import look\n{ATTEMPT}", main, shop=shop
-    )
+    outputs = run_program(tmp_path, "jobs", f"import shop\nfrom shop import look\n{ATTEMPT}", main, shop=shop)
     assert outputs == ("1 1\nshop.session\n", "")
 
 
@@ -87,9 +101,7 @@ def look(): return session.scalar(sa.text("select 1"))
 def test_a_signal_differs_only_if_its_receivers_do(tmp_path, library):
     shop = f"from {library} import Signal\npaid = Signal()\ndef look(*_, **__): return 1\npaid.connect(look)"
     main = "shop.paid.send(None)\nprint(run())\nshop.paid.connect(attempt)\nprint(attempt())"
-    outputs = run_program(
-        tmp_path, "joblib", f"import shop\nfrom shop import look\n{ATTEMPT}", main, shop=shop
-    )
+    outputs = run_program(tmp_path, "jobs", f"import shop\nfrom shop import look\n{ATTEMPT}", main, shop=shop)
     assert outputs == ("1\nshop.paid\n", "")
 
 
@@ -101,7 +113,7 @@ def look(): return reverse("a", __name__)
 urlpatterns = [path("a", look, name="a"), re_path("^b", look)]
 """
     main = "import django.conf\ndjango.conf.settings.configure(USE_I18N=False)\nprint(look(), run())"
-    assert run_program(tmp_path, "joblib", "from shop import look", main, shop=shop) == ("/a /a\n", "")
+    assert run_program(tmp_path, "jobs", "from shop import look", main, shop=shop) == ("/a /a\n", "")
 
 
 @pytest.mark.requires(package="jinja2")
@@ -112,9 +124,7 @@ pages = jinja2.Environment(loader=jinja2.DictLoader({"a": "1"}), extensions=["ji
 def look(): return pages.get_template("a").render()
 """
     main = "print(look(), run())\nshop.pages.loader.mapping['a'] = '2'\nprint(attempt())"
-    outputs = run_program(
-        tmp_path, "joblib", f"import shop\nfrom shop import look\n{ATTEMPT}", main, shop=shop
-    )
+    outputs = run_program(tmp_path, "jobs", f"import shop\nfrom shop import look\n{ATTEMPT}", main, shop=shop)
     assert outputs == ("1 1\nshop.pages\n", "")
 
 
@@ -150,7 +160,7 @@ def test_an_object_of_a_library_may_be_used_but_not_changed(tmp_path, package):
     source, use, change = LIBRARY_OBJECTS[package]
     shop = f"import {package}\n{source}\ndef look(): {use}; return 1\ndef change(): {change}"
     main = "print(look(), run())\nchange()\nprint(attempt())"
-    outputs = run_program(tmp_path, "joblib", f"from shop import change, look\n{ATTEMPT}", main, shop=shop)
+    outputs = run_program(tmp_path, "jobs", f"from shop import change, look\n{ATTEMPT}", main, shop=shop)
     assert outputs == ("1 1\nshop.it\n", "")
 
 
@@ -198,11 +208,13 @@ def test_an_initializer_may_change_a_module_that_it_imports(runner, tmp_path):
     )
 
 
-def test_a_librarys_global_that_the_program_assigns_is_compared(runner, tmp_path):
-    install(tmp_path, "vendor.py", "key = _mode = None\ndef configure(mode):\n global _mode\n _mode = mode")
-    main = "vendor.key = 1\nvendor.configure(2)\nprint(attempt(), attempt(settings=['vendor.key']))"
-    outputs = run_program(tmp_path, runner, f"import vendor\ndef look(): return vendor.key\n{ATTEMPT}", main)
-    assert outputs == ("vendor._mode, vendor.key 1\n", "")
+def test_the_scripts_logger_is_no_difference(tmp_path):
+    definitions = """
+log = logging.getLogger(__name__)
+adapter = logging.LoggerAdapter(log.getChild("orders"), {"shop": 1})
+def look(): return log.info("a"), adapter.info("b")
+"""
+    assert run_program(tmp_path, "jobs", definitions, "print(*run())") == ("None None\n", "")
 
 
 def test_of_the_script_only_the_globals_that_its_functions_use_are_compared(tmp_path):
