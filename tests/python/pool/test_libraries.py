@@ -42,7 +42,7 @@ FORKED = {
     "xgboost": "xgboost.train({}, xgboost.DMatrix(x, x[:, 0]), 1)",
     "lightgbm": "lightgbm.train({'verbose': -1, 'num_threads': 2}, lightgbm.Dataset(x, x[:, 0].copy()), 1)",
 }
-# These start threads for which a forked process would wait. Numba kills a forked process that uses its OpenMP layer.
+# These start threads for which a forked process would wait. Numba regards a fork as unsafe after it has used OpenMP.
 NOT_FORKED_AFTER_USE = {
     "numba": "numba.vectorize(['f8(f8)'], target='parallel')(lambda a: a + 1)(x)",
     "numbagg": "numbagg.move_mean(x, window=3)",  # xarray uses it if it is installed

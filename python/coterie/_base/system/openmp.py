@@ -11,12 +11,11 @@ OpenBLAS have created, and scikit-learn turns it off: see `__kmp_atfork_child` i
 
 from __future__ import annotations
 
-import os
 import sys
 
 # `omp_pause_soft` in ``omp.h``.
 _PAUSE_SOFT = 1
-# Numba loads this module when it starts to use OpenMP. From then on, its parallel loops kill any forked child.
+# Numba loads this module when it starts to use OpenMP. From then on, its parallel loops kill a direct child.
 _NUMBA_LAYER = "numba.np.ufunc.omppool"
 
 
@@ -30,7 +29,7 @@ def pause(path: str) -> bool:
     import ctypes  # numeric packages have loaded it already
 
     try:
-        runtime = ctypes.CDLL(path, os.RTLD_NOLOAD)
+        runtime = ctypes.CDLL(path)
     except OSError:  # the file has been deleted
         return False
     # LLVM's runtime can be installed as libgomp, so the file's name proves nothing. libgomp can pause since GCC 9.

@@ -4,7 +4,8 @@ Prints whether the workers were forked or have imported their modules.
 """
 
 import ctypes
-import multiprocessing
+import os
+import signal
 import string
 import sys
 import threading
@@ -88,17 +89,14 @@ def busy_thread():
 
 def forked_program():
     """A child of a plain fork has lost the threads for which a pause would wait. Its workers need no OpenMP."""
-
-    def child():
-        with ThreadPoolExecutor(1) as thread:
-            thread.submit(int).result()
-            start_pool(lambda _: string.START)
-
     use()
-    process = multiprocessing.get_context("fork").Process(target=child)
-    process.start()
-    process.join(60)
-    process.kill()
+    if child := os.fork():
+        os.waitpid(child, 0)
+        return
+    signal.alarm(60)
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(int).result()  # a process with a single thread is not examined
+        start_pool(lambda _: string.START)
 
 
 if __name__ == "__main__":
