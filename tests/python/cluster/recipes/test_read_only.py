@@ -109,12 +109,34 @@ class Invoice:
 
 
 class Shop:
+    SIZES: ClassVar = [1]
+
     def __init__(self):
         self.shelves = {"top": ["tea"]}
 
     @reads
     def look(self, name):
         return self.shelves[name]
+
+    @reads
+    def listed(self):
+        return list(self.shelves.values())
+
+    @reads
+    def report_of(self, name):
+        return [name], self.shelves[name]
+
+    @reads
+    def rows(self):
+        yield from map(list, self.shelves.items())
+
+    @property
+    def top(self):
+        return self.shelves["top"]
+
+    @property
+    def sizes(self):
+        return [len(each) for each in self.shelves.values()]
 
     def shelf(self, name):
         return self.shelves.setdefault(name, [])
@@ -152,14 +174,14 @@ def share(request, connect):
 CHANGES = [
     ([1], "value.append(2)"),
     ([2, 1], "value.sort()"),
-    ([[1]], "value[0] += [2]"),
+    ([1], "value[0] += 2"),
     ({"a": {"b": [1]}}, "value['a']['b'].clear()"),
     ({"a": 1}, "del value['a']"),
     ({1}, "value.add(2)"),
     ((1, [2]), "value[1].pop()"),
     (deque([1], 3), "value.appendleft(2)"),
     (deque([[1]]), "value[0].append(2)"),
-    (defaultdict(list), "value['new'].append(1)"),
+    (defaultdict(list, a=[]), "value['a'].append(1)"),
     (Counter("a"), "value['a'] += 1"),
     (Counter("a"), "value.subtract('a')"),
     (OrderedDict(a=1, b=2), "value.move_to_end('a')"),
@@ -223,6 +245,12 @@ def test_yaml_writes_a_value_that_was_read_like_a_plain_one(share, dump):
         (lambda: OrderedDict(a=[1]), "[*shared.values()][0]"),
         (Shop, "shared.shelves['top']"),
         (Shop, "shared.look('top')"),
+        (Shop, "shared.listed()[0]"),
+        (Shop, "shared.top"),
+        (Shop, "shared.report_of('top')[1]"),
+        (Shop, "next(shared.rows())[1]"),
+        (Shop, "shared.SIZES"),
+        (lambda: {"a": defaultdict(list)}, "shared['a']['new']"),
         (Shop, "shared.shelf('new')"),
         (Shop, "shared.report()['shelves']['top']"),
         (Shop, "next(shared.each())"),
@@ -250,6 +278,13 @@ def test_each_way_to_a_stored_list_is_read_only(share, factory, read):
         (lambda: {"a": Order([1])}, "dataclasses.asdict(shared['a'])['items']"),
         (lambda: {"a": Model(items=[1])}, "shared['a'].model_copy(deep=True).items"),
         (lambda: {"a": Model(items=[1])}, "shared['a'].model_dump()['items']"),
+        (lambda: [[1]], "(shared + [[2]])[1]"),
+        (dict, "shared.get('a', [])"),
+        (lambda: OrderedDict(a=1), "shared.get('b', [])"),
+        (Shop, "shared.listed()"),
+        (Shop, "shared.sizes"),
+        (Shop, "shared.report_of('top')[0]"),
+        (Shop, "next(shared.rows())"),
         (Shop, "shared.take('top')"),
         (Shop, "shared.names([])['names']"),
         (Shop, "shared.names([])['extra']"),

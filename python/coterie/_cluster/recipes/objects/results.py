@@ -3,26 +3,23 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Container, ItemsView, Iterable, Iterator, KeysView, ValuesView
-from types import BuiltinMethodType, CellType, FunctionType, MethodType, ModuleType
+import functools
+from collections import deque
+from collections.abc import Callable, Container, ItemsView, Iterator, KeysView, ValuesView
+from types import BuiltinMethodType, CellType, FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any, Final
 
-from coterie._cluster.recipes.objects.methods import Arguments, is_marked, is_method, is_read
-from coterie._cluster.recipes.pickling.copies import IMMUTABLE, copy_of
-from coterie._cluster.recipes.pickling.pickles import state_digest
-from coterie._cluster.recipes.pickling.read_only import is_read_only, parts_of
+from coterie._cluster.recipes.objects.methods import Arguments, class_attribute, is_method, is_read
+from coterie._cluster.recipes.pickling.copies import IMMUTABLE, copy_of, guarded_copy, is_opaque
+from coterie._cluster.recipes.pickling.pickles import digest_of, dumps
 from coterie.exceptions import ConfigError
 
 #: A sentinel that is used in place of a method's result when the method returns the whole state.
 WHOLE: Final = object()
-# The methods whose results are the caller's to change.
-_PLAIN_RESULTS: Final = frozenset({"copy", "pop", "popitem", "popleft"})
-# The methods of built-in containers that return a new container.
-_NEW_CONTAINERS: Final = frozenset(
-    {"difference", "intersection", "most_common", "symmetric_difference", "union"}
-    | {f"__{side}{name}__" for name in ("add", "sub", "mul", "and", "or", "xor") for side in ("", "r")}
-)
-
+_ROUTINES: Final = (FunctionType, MethodType, BuiltinMethodType)
+# The methods of built-in containers that remove the value that they return, and those that leave it in place.
+_REMOVING: Final = frozenset({"pop", "popitem", "popleft"})
+_LOOKING_UP: Final = frozenset({"__getitem__", "__missing__", "get", "setdefault"})
 
 #: Returns the ids of the values that the stored state holds. It may take time in proportion to the state.
 HeldIds = Callable[[], Container[int]]
@@ -42,40 +39,70 @@ def for_caller(value: object, state: object, name: str, args: Arguments, held_id
     if value is state:
         return WHOLE
     kind = type(state)
-    if not is_read(kind, name):
-        is_plain = name in _PLAIN_RESULTS
-        if held_ids is not None and not is_plain:
-            held = held_ids()
-            is_plain = not any(id(part) in held for part in parts_of([value])[0])
-        return _copy(value, state, name, is_plain=is_plain)
-    result = _copy(value, state, name, is_plain=name == "copy")
-    is_new = name in _NEW_CONTAINERS or (name == "__getitem__" and type(args[0]) is slice)
-    if is_new and is_read_only(result) and not is_marked(kind, name):
-        return type(value)(result)  # type: ignore[call-arg] # its elements stay read-only
-    return result
+    if name == "get" and len(args) == 2 and value is args[1] and is_read(kind, name):
+        return value  # the caller's own default
+    if isinstance(value, _ROUTINES):
+        function = detached(value, state)
+        # A bound method that comes from an attribute or a property could be mistaken for a method of the shared object.
+        is_disguised = owner_of(function) is not None and not is_method(kind, name)
+        return read_only(function, name) if is_disguised else function
+    if not _is_lazy(type(value)):
+        return guarded_copy(value, _held(value, kind, name, args, held_ids))
+    # Copy the items now. Otherwise an iterator or a view would read the state later, while other calls change it.
+    items: tuple[object, ...] = tuple(value)  # type: ignore[arg-type]
+    return _like(value, guarded_copy(items, _held(items, kind, name, args, held_ids)))
 
 
-def _copy(value: object, state: object, name: str, *, is_plain: bool) -> object:
-    if isinstance(value, Iterator | Items):
-        # Copy the items now. Otherwise the iterator would read the state later, while other commands change it.
-        return iter(copy_of(list(value), read_only=not is_plain))
-    if isinstance(value, (KeysView, ItemsView, ValuesView)):
-        return _view_of(value)
-    if not callable(value):
-        return copy_of(value, read_only=not is_plain)
-    function = detached(value, state)
-    # A bound method that comes from an attribute or a property could be mistaken for a method of the shared object.
-    is_disguised = owner_of(function) is not None and not is_method(type(state), name)
-    return read_only(function, name) if is_disguised else function
+def _like(lazy: object, items: tuple[Any, ...]) -> object:
+    """Return an iterator or a dict view of the same kind as `lazy`, with these items."""
+    if isinstance(lazy, KeysView):
+        return dict.fromkeys(items).keys()
+    if isinstance(lazy, ItemsView):
+        return dict(items).items()
+    return dict(enumerate(items)).values() if isinstance(lazy, ValuesView) else iter(items)
 
 
-def _view_of(view: Iterable[Any]) -> object:
-    """Return the same kind of dict view, backed by a copy of the data."""
-    # The views of a dict cannot be copied, and a list would lack their set operations.
-    parts = copy_of(list(view), read_only=True)
-    if isinstance(view, KeysView):
-        return dict.fromkeys(parts).keys()
-    return dict(parts).items() if isinstance(view, ItemsView) else dict(enumerate(parts)).values()
+@functools.cache
+def _is_lazy(kind: type) -> bool:
+    return issubclass(kind, Iterator | Items | KeysView | ItemsView | ValuesView)
+
+
+def _held(
+    value: object, kind: type, name: str, args: Arguments, held_ids: HeldIds | None
+) -> Container[int] | None:
+    """Return the ids of the parts of a result that the state holds; None if it holds the result itself."""
+    if _is_attribute(kind, name):
+        return None
+    if name == "copy":
+        return ()
+    if held_ids is not None:
+        return () if _is_flat(value) else held_ids()
+    if name in _REMOVING:
+        return ()
+    if name in _LOOKING_UP and not (args and type(args[0]) is slice and not issubclass(kind, dict)):
+        return None
+    # The result is a new container. Its elements come from the state, or from an operand.
+    return _element_ids(value).difference(*map(_element_ids, args))
+
+
+@functools.cache
+def _is_attribute(kind: type, name: str) -> bool:
+    """Return whether a name is that of a stored attribute, or of a constant of the class."""
+    member = class_attribute(kind, name)
+    return isinstance(member, MemberDescriptorType) or not hasattr(member, "__get__")
+
+
+def _element_ids(value: object) -> set[int]:
+    if isinstance(value, dict):
+        return {*map(id, value), *map(id, value.values())}
+    return {*map(id, value)} if isinstance(value, list | set | deque | tuple) else set()
+
+
+def _is_flat(value: object) -> bool:
+    """Return whether a value certainly has no part that could be made read-only."""
+    if isinstance(value, tuple):
+        return all(type(each) in IMMUTABLE or _is_flat(each) for each in value)
+    return is_opaque(type(value))
 
 
 def owner_of(function: object) -> object:
@@ -103,17 +130,26 @@ def detached(function: Callable[..., object], state: object) -> Callable[..., ob
 
 def read_only(method: Any, name: str) -> Callable[..., object]:
     """Wrap a method that is bound to a copy, so that it raises an exception if it changes the copy."""
-    before = state_digest(method.__self__, "")
+    before = _contents(method.__self__)
 
     def call(*args: object, **named: object) -> object:
         result = method(*args, **named)
-        if state_digest(method.__self__, "") != before:
+        if _contents(method.__self__) != before:
             raise ConfigError(
                 f"{name} is no method of the shared object's class, so its change is not stored: define it in the class"
             )
         return result
 
     return call
+
+
+def _contents(owner: object) -> object:
+    """Return a value that changes when an object does; None if it cannot be pickled."""
+    with contextlib.suppress(Exception):  # pickling raises exceptions of many types
+        return digest_of(owner, "") or dumps(
+            owner, type(owner)
+        )  # an object that contains itself has no digest
+    return None
 
 
 def detach_error(error: BaseException) -> None:
