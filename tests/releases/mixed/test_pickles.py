@@ -56,7 +56,7 @@ def use_handles(data):
     handles["counter"].add(2)
     handles["queue"].put("item")
     jobs = [handles["Job"], handles["Task"].enqueue(4, 5), handles["Task with options"].enqueue(6, 7)]
-    handles["Tasks"].drain()
+    handles["Tasks"].work(concurrency=1, burst=True)
     return [job.result(timeout=0) for job in jobs], handles["client"].kv["written by"]
 
 
