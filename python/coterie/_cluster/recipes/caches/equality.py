@@ -90,7 +90,8 @@ def _scalar(value: Any) -> object:
             return UUID(int=value.int)
         case PurePath():
             return "path", str(value).lower() if isinstance(value, PureWindowsPath) else str(value)
-    return None
+        case _:
+            return None
 
 
 def _number(value: Any) -> object:
@@ -119,7 +120,8 @@ def _moment(value: Any) -> object:
             return "time", since_midnight - (value.utcoffset() or timedelta())
         case timedelta():
             return timedelta(value.days, value.seconds, value.microseconds)
-    return None
+        case _:
+            return None
 
 
 def _container(value: Any) -> object:
@@ -134,7 +136,8 @@ def _container(value: Any) -> object:
             return "set", sorted(digest_of(_plain(element)) for element in value)
         case Mapping():
             return _mapping(value)
-    return None
+        case _:
+            return None
 
 
 def _mapping(value: Mapping[object, object]) -> object:
