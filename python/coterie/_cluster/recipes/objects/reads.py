@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from types import MemberDescriptorType
+from types import MemberDescriptorType, NoneType
+from typing import Final
 
 from coterie._base.inspection.objects import read_namespace
 from coterie._cluster.recipes.objects.methods import Arguments, Keywords, class_attribute
 from coterie._cluster.recipes.objects.positions import Position
 from coterie._cluster.recipes.objects.replicas import Replica
 from coterie._cluster.recipes.pickling.copies import IMMUTABLE, copier_of, guarded_copy
+
+# What the class has under the name of an attribute that an instance stores.
+_STORED: Final = (MemberDescriptorType, NoneType)
 
 
 class Items(dict[object, object]):
@@ -55,7 +59,7 @@ class ReadCache:
             return copier()
         value = self._replica.read(name, args, named)
         # Cache only stored attributes, because the results of methods and properties may depend on the time.
-        is_stored = isinstance(class_attribute(self._replica.kind, name), MemberDescriptorType | None)
+        is_stored = isinstance(class_attribute(self._replica.kind, name), _STORED)
         if is_stored and not self._position.behind:
             if type(value) in IMMUTABLE:
                 self.attributes[name] = value

@@ -38,7 +38,8 @@ def for_caller(value: object, state: object, name: str, args: Arguments, held_id
         return value
     if value is state:
         return WHOLE
-    kind = type(state)
+    kind: type = type(state)
+    result_kind: type = type(value)
     if name == "get" and len(args) == 2 and value is args[1] and is_read(kind, name):
         return value  # the caller's own default
     if isinstance(value, _ROUTINES):
@@ -46,7 +47,7 @@ def for_caller(value: object, state: object, name: str, args: Arguments, held_id
         # A bound method that comes from an attribute or a property could be mistaken for a method of the shared object.
         is_disguised = owner_of(function) is not None and not is_method(kind, name)
         return read_only(function, name) if is_disguised else function
-    if not _is_lazy(type(value)):
+    if not _is_lazy(result_kind):
         return guarded_copy(value, _held(value, kind, name, args, held_ids))
     # Copy the items now. Otherwise an iterator or a view would read the state later, while other calls change it.
     items: tuple[object, ...] = tuple(value)  # type: ignore[arg-type]

@@ -98,7 +98,7 @@ def guarded_copy(value: _T, held: Container[int] | None) -> _T:
     except _CustomCopyError:
         pass
     duplicate = copy.deepcopy(value, memo := dict[int, Any]())
-    walk = _Walk({id(each) for original, each in memo.items() if original in (held or ())})
+    walk = _Walk({id(each) for original, each in memo.items() if original in held} if held else ())
     walk.copies = {*map(id, memo.values())}
     return cast("_T", walk.part(duplicate, held is None))
 

@@ -329,7 +329,7 @@ def guard_model(model: Any, fields: dict[str, object]) -> None:
 
 
 class _LikeDict(type):
-    __mro__ = property(lambda _: dict.__mro__)  # type: ignore[assignment] # see `read_only_class`
+    __mro__ = property(lambda _: dict.__mro__)  # type: ignore[misc] # see `read_only_class`
 
 
 class _Fields(dict[str, object], metaclass=_LikeDict):
