@@ -27,7 +27,6 @@ from typing import Any, NamedTuple
 from coterie._base.contexts import contextmanager
 from coterie._distributed import modules
 from coterie._distributed.modules import Source
-from coterie._serialization.settings.descriptions import Scope
 from coterie._serialization.settings.digests import (
     Digests,
     Variable,
@@ -39,6 +38,7 @@ from coterie._serialization.settings.named import find_named_variables
 from coterie._serialization.settings.receiver import Receiver
 from coterie._serialization.settings.recognition import Candidates, find_candidates
 from coterie._serialization.settings.snapshots import Recorder, Snapshot
+from coterie._serialization.settings.values import Scope
 from coterie.exceptions import ConfigError
 
 Sources = dict[str, Source]

@@ -39,7 +39,7 @@ from coterie._serialization.introspection import (
     module_name,
 )
 from coterie._serialization.namespaces import WorkerNamespace
-from coterie._serialization.reducing import Call, Reduced, Reducers, Take
+from coterie._serialization.reducing import Call, Reduced, Reducers, Reduction, Take
 
 _DEFINITIONS = (FunctionType, type, introspection.Cached)
 _USES = ("LOAD_GLOBAL", "STORE_GLOBAL")
@@ -98,7 +98,7 @@ class Pickler(pickler.Pickler):
         elif id(obj) in self._shared_arrays:
             # Make the copy read-only, because writes to it would be silently lost.
             return _read_only, (obj.view(),)
-        own = self._main.reduce_sentinel(obj) or _global_generator(obj)
+        own = self._main.reduce_sentinel(obj) or reduce_global_generator(obj)
         return own or self._with_state(obj, super().reduce(obj))
 
     def _with_state(self, thing: FunctionType | type, reduced: Reduced) -> Reduced:
@@ -154,7 +154,7 @@ class Pickler(pickler.Pickler):
             elif is_generator(value):
                 copies[name] = sent_generator(value)
             elif type(value) in _CONTAINERS and (reduced := self._main.reduce_sentinel(value)):
-                copies[name] = Call(reduced[0], *reduced[1])
+                copies[name] = Reduction(reduced)
             elif sys.modules.get("numpy") is not None and globals_of(
                 [function], "STORE_SUBSCR", "STORE_SLICE"
             ):
@@ -170,7 +170,7 @@ def _cache(function: FunctionType, parameters: dict[str, Any]) -> object:
     return functools.lru_cache(**parameters)(function)
 
 
-def _global_generator(thing: Any) -> Reduced | None:
+def reduce_global_generator(thing: Any) -> Reduced | None:
     """Reduce a global random generator, or one of its functions such as `random.randint`, to its name.
 
     Otherwise every copy would produce the same numbers.

@@ -1,7 +1,7 @@
 """Sends the script's definitions by value to workers that have also imported them, as dask.bag does.
 
-The functions then see the globals that the script has set under its ``__main__`` guard. Imported objects are not
-copied: see `constants`. A definition that cannot be copied is refused unless the worker has the same globals.
+The functions then see the globals that the script has set under its ``__main__`` guard. Imported objects keep
+their identity: see `settings.copies`. A definition that cannot be copied is refused unless the worker has the same globals.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from coterie._base.borrowed import stdlib
 from coterie._serialization import by_value, introspection
 from coterie._serialization.namespaces import WorkerNamespace
 from coterie._serialization.reducing import Reducers
-from coterie._serialization.settings.constants import Constants
-from coterie._serialization.settings.descriptions import refuse_object
+from coterie._serialization.settings.copies import Copier
 from coterie._serialization.settings.digests import Digests, digest_module, find_differences, name_global
+from coterie._serialization.settings.values import Scope, refuse_object
 from coterie.exceptions import ConfigError
 
 # In a worker: the globals that were the program's before a task ran, which may have changed them since.
@@ -35,7 +35,8 @@ class CopiedNamespace(WorkerNamespace):
         super().__init__()
         self._imported = imported
         self._is_copied: dict[FunctionType | type, bool] = {}
-        self._constants = Constants(imported)
+        modules = [name for name in sys.modules.copy() if "main__" not in name and Scope().has_module(name)]
+        self._copier = Copier([*modules, "__main__"], Scope())
         self._is_compared = is_compared
         # Why each definition cannot be copied, and the digests of the globals that it uses.
         self._uncopied: dict[FunctionType | type, tuple[str, Digests]] = {}
@@ -54,7 +55,11 @@ class CopiedNamespace(WorkerNamespace):
         return None
 
     def reduce_sentinel(self, thing: object) -> tuple[Any, ...] | None:
-        return self._constants.reduce(thing)
+        kind: Any = type(thing)
+        is_imported = any(module != "__main__" for module, *_ in self._copier.places.locate(thing))
+        # The script's other objects are copied with its functions.
+        is_sentinel = kind.__eq__ is object.__eq__ and kind.__module__ != "__main__"
+        return self._copier.reduce(thing) if is_imported or is_sentinel else None
 
     def _is_left(self, thing: FunctionType | type) -> bool:
         if not self._imported.has(thing):

@@ -29,6 +29,16 @@ class Call:
         return self._reduced
 
 
+class Reduction:
+    """An object that is pickled as `reduced` says."""
+
+    def __init__(self, reduced: Reduced) -> None:
+        self._reduced = reduced
+
+    def __reduce__(self) -> Reduced:
+        return self._reduced
+
+
 def is_shared(value: object) -> bool:
     """Return whether `value` is a NumPy array whose memory stays shared with a forked child."""
     array: Any = getattr(sys.modules.get("numpy"), "ndarray", ())

@@ -76,7 +76,7 @@ def find_running_guard() -> Guard:
     lines = [each.f_lineno for each in walk_stack(frame) if each.f_code.co_name == "<module>"]
     source = read_source("__main__")
     for node in syntax_tree(source).body if lines else ():
-        if is_guard(node) and node.lineno <= lines[-1] <= (node.end_lineno or 0):
+        if _is_guard(node) and node.lineno <= lines[-1] <= (node.end_lineno or 0):
             before = symtable.symtable("\n".join(source.split("\n")[: node.lineno - 1]), "", "exec")
             names = {each.get_name() for each in before.get_symbols() if each.is_local()}
             return Guard(node.lineno, frozenset(names & vars(sys.modules["__main__"]).keys()))
@@ -116,7 +116,7 @@ def _find_globals(scope: symtable.SymbolTable) -> set[str]:
     return names.union(*map(_find_globals, scope.get_children()))
 
 
-def is_guard(node: ast.AST) -> bool:
+def _is_guard(node: ast.AST) -> bool:
     """Return whether a statement is ``if __name__ == "__main__":``."""
     return isinstance(node, ast.If) and "__name__" in ast.unparse(node.test)
 

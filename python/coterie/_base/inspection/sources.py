@@ -29,16 +29,3 @@ def syntax_tree(source: str) -> ast.Module:
         return ast.parse(source)
     except (RecursionError, SyntaxError, ValueError):
         return ast.Module([], [])
-
-
-def list_nodes(root: ast.AST) -> list[ast.AST]:
-    """Return a tree's nodes, parents first, without ``Load`` and ``Store``. `ast.walk` is slower."""
-    nodes = [root]
-    for node in nodes:
-        for field in node._fields:
-            value = getattr(node, field, None)
-            if type(value) is list:
-                nodes += [each for each in value if isinstance(each, ast.AST)]
-            elif field != "ctx" and isinstance(value, ast.AST):
-                nodes.append(value)
-    return nodes

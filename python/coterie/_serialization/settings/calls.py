@@ -98,7 +98,7 @@ class Publisher:
             return self._version
         with self._lock:
             snapshot = self._recorder.take_snapshot()
-            modules = snapshot.own_modules | snapshot.modules.keys()
+            modules = {*snapshot.own_modules, *snapshot.modules}
             self._specs |= {name: _read_spec(name) for name in modules - self._specs.keys()}
             if self._snapshot is None or snapshot.own_modules != self._snapshot.own_modules:
                 self._digester = create_digester(snapshot)

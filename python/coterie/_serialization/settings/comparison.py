@@ -12,7 +12,6 @@ from typing import Any, NamedTuple
 from coterie._base.inspection.objects import read_namespace
 from coterie._serialization import introspection, script
 from coterie._serialization.namespaces import WorkerNamespace
-from coterie._serialization.settings.descriptions import Scope
 from coterie._serialization.settings.digests import (
     RESULT,
     Digester,
@@ -27,6 +26,7 @@ from coterie._serialization.settings.named import Selection
 from coterie._serialization.settings.recognition import Candidates, find_candidates, is_candidate
 from coterie._serialization.settings.second_import import Import, find_repeated
 from coterie._serialization.settings.snapshots import Recorder, Snapshot
+from coterie._serialization.settings.values import Scope
 
 _MISSING = object()
 
@@ -116,9 +116,6 @@ class Comparison:
         self._is_repeated: dict[Variable, bool] = {}
         self._unreported: set[Variable] = set()
 
-    def __contains__(self, module: str) -> bool:
-        return module in self._expected.digests
-
     def update(self, expected: Expected) -> None:
         """Compare with newer digests from now on."""
         self._expected = expected
@@ -201,7 +198,7 @@ class Comparison:
         return differences
 
     def _describe_import(self) -> Import:
-        modules = [name for name in sys.modules.copy() if name in self]
+        modules = [name for name in sys.modules.copy() if name in self._expected.digests]
         return Import(modules, dict(os.environ), self._expected.scope)
 
     def _digest(self, module: str) -> Digests:

@@ -27,9 +27,9 @@ from typing import Any
 from coterie._base.inspection.objects import read_namespace, stored_attributes
 from coterie._serialization import introspection
 from coterie._serialization.fingerprints import ATOMS, is_generator
-from coterie._serialization.settings.descriptions import (
+from coterie._serialization.settings.checksums import compute_checksum
+from coterie._serialization.settings.values import (
     DEFINITIONS,
-    Describer,
     Scope,
     is_constant,
     is_filled_getter,
@@ -73,6 +73,11 @@ def digest_global(module: str, name: str) -> bytes | None:
     digests = digest_module(module, [name])
     digests.pop(name + RESULT, None)
     return digests.get(name) and _hash(sorted(digests.items()))
+
+
+def digest_value(value: object, scope: Scope) -> bytes:
+    """Return the digest of any object."""
+    return _Summarizer(scope, "builtins").digest(value)
 
 
 def find_differences(module: str, ours: Digests, theirs: Digests) -> list[Variable]:
@@ -192,13 +197,13 @@ class _Summarizer:
         if issubclass(kind, type) or self._is_record(value):
             return self._digest_attributes(name, value)
         digests: Digests = {
-            name: (_DEFINITION if issubclass(kind, DEFINITIONS) else b"") + self._digest(value)
+            name: (_DEFINITION if issubclass(kind, DEFINITIONS) else b"") + self.digest(value)
         }
         is_compared = (self._module, name + RESULT) not in self._ignored
         if kind is introspection.Cached and value.__module__ == self._module and is_compared:
             self.is_plain = False
             if is_filled_getter(value) and self._is_settable(value()):
-                digests[name + RESULT] = self._digest(value())
+                digests[name + RESULT] = self.digest(value())
         return digests
 
     def _digest_attributes(self, name: str, value: Any) -> Digests:
@@ -207,17 +212,17 @@ class _Summarizer:
         self.is_plain &= is_class
         attributes = self._read_class(value) if is_class else stored_attributes(value)
         methods = {key: each for key, each in attributes.items() if is_class and type(each) is FunctionType}
-        whole = self._digest((name_kind(value), None if is_class else self._find_name(value), methods))
+        whole = self.digest((name_kind(value), None if is_class else self._find_name(value), methods))
         digests: Digests = {name: _DEFINITION + whole if is_class else whole}
         for attribute in attributes.keys() - methods.keys():
             key = f"{name}.{attribute}"
             is_ignored = (self._module, key) in self._ignored
-            digests[key] = None if is_ignored else self._digest(attributes[attribute])
+            digests[key] = None if is_ignored else self.digest(attributes[attribute])
         return digests
 
     def _is_record(self, value: object) -> bool:
         """Return whether an object consists of attributes that the program has defined."""
-        return all(map(self._is_own_or_plain, type(value).__mro__)) and not is_proxy(value)
+        return self._scope.has_bases(type(value)) and not is_proxy(value)
 
     def _is_exempt(self, name: str, value: object) -> bool:
         if type(value) is ModuleType:  # a worker imports only the submodules that it needs
@@ -235,14 +240,14 @@ class _Summarizer:
             self._scope.has_class(type(value)) and not is_resource(value)
         )
 
-    def _digest(self, value: object) -> bytes:
+    def digest(self, value: object) -> bytes:
         self._seen = {}
         self._nesting = 0
         try:
             summary = self._summarize(value)
         except Exception:  # noqa: BLE001 - an unusual object may refuse to be inspected, or be nested too deeply
             self.is_plain = False
-            summary = name_kind(value), Describer(self._scope).describe_copy(value).digest
+            summary = name_kind(value), compute_checksum(value)
         return _hash(summary)
 
     def _summarize(self, value: Any) -> object:
@@ -332,7 +337,7 @@ class _Summarizer:
         # A part of a client, such as its pool, changes with each use, except for its address. A factory holds options.
         if self._nesting and _has_identity(value) and not callable(value):
             return self._summarize(read_namespace(value).get("url"))
-        whole = Describer(self._scope._replace(skips_cached=True)).describe_copy(value).digest
+        whole = compute_checksum(value, skips_cached=True)
         if whole is not None or self._nesting == _NESTING_MAX:
             return whole
         self._nesting += 1
@@ -345,7 +350,7 @@ class _Summarizer:
         if kind.__module__.replace("__mp_main__", "__main__") != self._module:
             return {}
         self.containers += gc.get_referents(vars(kind))  # the dict behind the proxy
-        is_plain = all(map(self._is_own_or_plain, kind.__mro__[1:]))
+        is_plain = self._scope.has_bases(kind)
         return {
             name: each
             for name, each in vars(kind).copy().items()
@@ -353,11 +358,6 @@ class _Summarizer:
             and (is_plain or (name[0] != "_" and (type(each) in ATOMS or type(each) in _CONTAINERS)))
             and (type(each) is FunctionType or not hasattr(type(each), "__get__"))
         }
-
-    def _is_own_or_plain(self, kind: type) -> bool:
-        return (
-            kind is object or kind.__name__ in ("ABC", "Generic", "Protocol") or self._scope.has_class(kind)
-        )
 
 
 def _read_target(value: Any) -> object:

@@ -2,10 +2,71 @@
 
 from __future__ import annotations
 
+import contextlib
+import io
 import os
+import pickle
 import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple
+
+from coterie._serialization import by_value
+from coterie._serialization.fingerprints import ATOMS
+from coterie._serialization.namespaces import WorkerNamespace
+from coterie._serialization.settings.checksums import compute_checksum
+from coterie._serialization.settings.values import name_kind, refuse_object
+
+
+class Option(NamedTuple):
+    """The value of one of a library's options."""
+
+    digest: object
+    #: None if the value cannot be copied, as with a lock.
+    pickled: bytes | None
+
+
+def read_options(module: str, earlier: dict[str, Option], main: WorkerNamespace) -> dict[str, Option]:
+    """Return the options of an imported library. The pickles of `earlier` ones are reused."""
+    values = ACCESSORS[module].read(sys.modules[module])
+    return {name: _describe(value, earlier.get(name), main) for name, value in values.items()}
+
+
+def _describe(value: object, earlier: Option | None, main: WorkerNamespace) -> Option:
+    if type(value) in ATOMS:
+        pickled = pickle.dumps(value)
+        return Option(pickled, pickled)
+    checksum = compute_checksum(value)
+    digest = name_kind(value), checksum
+    if earlier is not None and earlier.digest == digest:
+        return earlier
+    if checksum is not None:
+        file = io.BytesIO()
+        with contextlib.suppress(Exception):  # whatever a user's class raises
+            by_value.Pickler(file, main, None, {io.TextIOWrapper: refuse_object}).dump(value)
+            return Option(digest, file.getvalue())
+    return Option(digest, None)
+
+
+def write_options(module: str, options: dict[str, Option], earlier: dict[str, Option] | None) -> set[str]:
+    """Set the options that differ from the `earlier` ones, or else from this process's. Return those that it cannot get."""
+
+    def select_different(wanted: dict[str, Option], others: dict[str, Option] | None) -> dict[str, Option]:
+        others = read_options(module, options, WorkerNamespace()) if others is None else others
+        return {
+            key: each
+            for key, each in wanted.items()
+            if key not in others or others[key].digest != each.digest
+        }
+
+    changed = options
+    try:
+        changed = select_different(options, earlier)
+        if copies := {key: pickle.loads(each.pickled) for key, each in changed.items() if each.pickled}:
+            ACCESSORS[module].write(sys.modules[module], copies)
+        # Django loads its settings at the first write, so only now does this process have its own values.
+        return select_different(changed, None).keys() - copies.keys()
+    except Exception:  # noqa: BLE001 - whatever the library raises
+        return set(changed)
 
 
 class Accessor(NamedTuple):

@@ -12,16 +12,8 @@ from typing import Any
 
 from coterie._base.inspection.objects import read_namespace
 from coterie._base.inspection.origins import is_user_code
-from coterie._serialization.settings.descriptions import (
-    DEFINITIONS,
-    Describer,
-    Description,
-    Scope,
-    is_filled_getter,
-    read_parts,
-)
-from coterie._serialization.settings.identities import LinkingDescriber
-from coterie._serialization.settings.merging import is_refillable
+from coterie._serialization.settings.copies import is_fillable
+from coterie._serialization.settings.values import DEFINITIONS, is_filled_getter, read_parts
 from coterie.exceptions import ConfigError
 
 #: The argument `settings`: whether workers compare the globals, or the names of those that they get.
@@ -72,10 +64,8 @@ def _is_data(module: str, name: str, value: Any) -> bool:
     kind = type(value)
     if issubclass(kind, ModuleType):
         return False
-    if (
-        is_filled_getter(value) and value.__module__ == module
-    ):  # the program may have changed its result in place
-        return is_refillable(value()) or Describer(Scope()).has_parts(value())
+    if is_filled_getter(value) and value.__module__ == module:
+        return is_fillable(value())  # the program may have changed its result in place
     if issubclass(kind, DEFINITIONS):
         is_defined_here = issubclass(kind, type) and value.__module__ == module
         return is_defined_here or getattr(value, "__name__", "") != name
@@ -99,18 +89,6 @@ def _is_imported_object(module: str, name: str, value: object) -> bool:
     return False
 
 
-def describe_named(module: str, name: str, value: object, describer: LinkingDescriber) -> list[Description]:
-    """Return the description of a global, and then those of all that it holds, or raise `ConfigError`."""
-    descriptions = list(describer.describe_linked(value))
-    for each in descriptions:
-        if each.pickled is None:
-            raise ConfigError(
-                f"the setting {module}.{name} cannot be pickled, because of an object of {each.kind}: "
-                "name only globals that hold data, and let each worker create the others"
-            )
-    return descriptions
-
-
 def refuse_empty_names(names: tuple[str, ...]) -> None:
     """Raise `ConfigError` for a name that selects nothing, unless one of its submodules is named too."""
     for name in names:
@@ -126,21 +104,13 @@ def refuse_empty_names(names: tuple[str, ...]) -> None:
         raise ConfigError(f"settings names {name!r}, which has no data to copy. {remedy}.")
 
 
-def refuse_unnamed_generators(
-    names: tuple[str, ...], variables: dict[str, dict[str, Any]], scope: Scope
-) -> None:
-    """Raise `ConfigError` for the globals with a random generator that are selected only through its module."""
-    describer = Describer(scope._replace(is_named=False))  # otherwise it does not look for generators
-    generators = {}
-    for module, values in variables.items():
-        for key, value in values.items():
-            description = describer.describe(value() if is_filled_getter(value) else value)
-            generators[f"{module}.{key}"] = {each.address for each in description.walk() if each.is_random}
+def refuse_unnamed_generators(names: tuple[str, ...], generators: dict[str, set[int]]) -> None:
+    """Raise `ConfigError` for the globals with a random generator that are selected only through their module.
+
+    `generators` has the addresses of those in each global, by its full name.
+    """
     named = set[int]().union(*(generators.get(name, ()) for name in names))
-    # Functions such as `random.choice` are sent by name, so they use each worker's own generator.
-    libraries = (read_namespace(sys.modules.get(name)) for name in ("random", "numpy.random"))
-    functions = {id(each) for library in libraries for each in library.copy().values() if callable(each)}
-    if unnamed := [name for name, addresses in generators.items() if addresses - named - functions]:
+    if unnamed := [name for name, addresses in generators.items() if addresses - named]:
         raise ConfigError(
             f"all workers would draw the same random numbers from their copies of {', '.join(unnamed)}. "
             "In settings=[…], name only the other globals of the module, or add these names if that is intended."

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import pickle
 import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
@@ -12,15 +11,17 @@ from types import ModuleType
 from typing import Any
 
 from coterie._base.contexts import contextmanager
-from coterie._serialization.namespaces import WorkerNamespace
 from coterie._serialization.settings.comparison import Comparison, Expected
-from coterie._serialization.settings.descriptions import Describer, Description, read_parts
-from coterie._serialization.settings.digests import Variable
-from coterie._serialization.settings.identities import pair_unnamed
-from coterie._serialization.settings.libraries import ACCESSORS, awaits_configuration, set_up_django
-from coterie._serialization.settings.merging import MISSING, ModuleMerge, ObjectPairs, Path
+from coterie._serialization.settings.copies import Counterparts
+from coterie._serialization.settings.digests import Variable, digest_global
+from coterie._serialization.settings.libraries import (
+    Option,
+    awaits_configuration,
+    set_up_django,
+    write_options,
+)
 from coterie._serialization.settings.snapshots import Snapshot
-from coterie._serialization.settings.watching import Watcher
+from coterie._serialization.settings.transfer import Setting, assign_settings
 from coterie.exceptions import ConfigError
 
 
@@ -34,21 +35,15 @@ class Receiver:
         #: The error about an import during the current call, which may have caught it.
         self.refusal: ConfigError | None = None
         # What was last applied. Only what the program changes afterwards replaces the worker's values.
-        self._applied: dict[str, Description] = {}
-        self._libraries: dict[str, dict[str, Description]] = {}
-        # The modules that have been compared with this snapshot.
-        self._compared: set[str] = set()
-        # The globals that an initializer or a hook has assigned, by module.
-        self._initialized: dict[str, set[str]] = {}
-        # The addresses of the objects in modules whose changes are left out. Other modules may have imported them.
-        self._withheld: set[int] = set()
+        self._applied: dict[Variable, Setting] = {}
+        self._libraries: dict[str, dict[str, Option]] = {}
+        self._counterparts = _create_counterparts(snapshot)
         self._is_initialized = False
         self._has_setup_failed = False
         self._has_news = False
         self._problems: list[str] = []
-        # Why the settings of a module cannot be applied. An initializer may still remove the cause.
-        self._obstacles: dict[str, str] = {}
-        self._watcher = Watcher(snapshot.scope._replace(is_named=False))
+        # Why a global, or the options of a library, cannot be copied. An initializer may still remove the cause.
+        self._obstacles: dict[object, str] = {}
         self._reported: set[str] = set()
         self._thread = threading.local()
         # The threads that run the code of a module.
@@ -57,7 +52,6 @@ class Receiver:
 
     def assume_applied(self) -> None:
         """Note that this process has the settings already, because it was forked."""
-        self._applied = dict(self._snapshot.modules)
         self._libraries = dict(self._snapshot.libraries)
 
     def update(self, snapshot: Snapshot, expected: Expected | None) -> None:
@@ -69,10 +63,9 @@ class Receiver:
             os.environ.pop(name, None)
         os.environ.update(snapshot.environment.items() - earlier.items())
         with self.importing():
-            self._check_calls()
+            if snapshot.modules != self._snapshot.modules:
+                self._counterparts = _create_counterparts(snapshot)
             self._snapshot = snapshot
-            self._compared.clear()
-            self._withheld.clear()
 
     @contextmanager
     def importing(self, *, is_news: bool = True) -> Iterator[None]:
@@ -114,51 +107,32 @@ class Receiver:
         return list(filter(self._is_imported, self._comparison.list_pending() if self._comparison else ()))
 
     def run_import(self, execute: Callable[[], object]) -> None:
-        """Run a module's code. The program has run it too, so the copied values have its changes already."""
+        """Run a module's code. The program has run it too, so a setting that it changes is assigned again."""
         thread = threading.get_ident()
         if thread in self._executing:
             execute()
             return
-        self._check_calls()
+        before = {variable: digest_global(*variable) for variable in self._applied.copy()}
         self._executing.add(thread)
         try:
             execute()
-        except Exception:
-            if not self._watcher.has_changed_containers():
-                raise
-            with self._watcher.undoing_copies():  # a registry may have refused an entry that it has already
-                execute()
         finally:
-            self._forget_applied(self._watcher.take_changed())
             self._executing.discard(thread)
-
-    def _forget_applied(self, paths: list[Path]) -> None:
-        """Let the globals that these paths begin with be applied again."""
-        for module, name, *_ in paths:
-            self._compared.discard(module)
-            if earlier := self._applied.get(module):
-                parts = {key: each for key, each in (earlier.parts or {}).items() if key != name}
-                self._applied[module] = earlier._replace(parts=parts)
+            for variable, digest in before.items():
+                if digest_global(*variable) != digest:
+                    self._applied.pop(variable, None)
 
     @contextmanager
     def initializing(self) -> Iterator[None]:
-        """Apply the settings before an initializer, and again after it, since it may open what could not be copied."""
+        """Apply the settings before an initializer. Those that have failed are tried again after it."""
         with self.importing():
             pass
-        before = {name: read_parts(sys.modules[name]) for name in self._compared}
         yield
         if self._comparison is not None:
             self._comparison.accept_initialized()
-        self._watcher.take_changed()
-        for module, earlier in before.items():
-            variables = read_parts(sys.modules[module]).items()
-            self._initialized[module] = {
-                name for name, each in variables if each is not earlier.get(name, MISSING)
-            }
         with self.importing():
             self._is_initialized = True
-            self._withheld.clear()
-            self._compared.intersection_update(self._applied)
+            self._applied = {key: each for key, each in self._applied.items() if key not in self._obstacles}
         self.set_up_frameworks()
 
     def set_up_frameworks(self) -> None:
@@ -183,30 +157,23 @@ class Receiver:
         """Return the variables that have differed without being settings, since the last call."""
         return set() if self._comparison is None else self._comparison.take_own_variables()
 
-    def _check_calls(self) -> None:
-        if not self._executing:  # another thread's import may have made the changes
-            self._watcher.take_changed()
-
     def _apply(self) -> None:
         self._has_news = False
         # Unpickling a value can import more modules.
-        while pending := [name for name in self._find_imported() if name not in self._compared]:
-            self._compared.update(pending)
-            modules = self._snapshot.modules
-            if changed := [name for name in pending if modules[name] != self._applied.get(name)]:
-                try:
-                    self._apply_modules(changed)
-                    self._watcher.take_changed()  # one copy may have changed an earlier one
-                except Exception as error:  # noqa: BLE001 - whatever a user's class raises
-                    reason = f"workers cannot take over the settings of {', '.join(changed)} ({error!r})"
-                    self._obstacles |= dict.fromkeys(changed, reason)
-        for name, values in self._snapshot.libraries.items():
-            is_due = self._is_imported(name) and values != self._libraries.get(name)
+        while pending := next(self._find_pending(), None):
+            self._apply_module(*pending)
+        for name, options in self._snapshot.libraries.items():
+            is_due = self._is_imported(name) and options != self._libraries.get(name)
             if is_due and (self._is_initialized or not awaits_configuration(name)):
-                self._apply_library(name, values)
+                self._apply_library(name, options)
 
-    def _find_imported(self) -> list[str]:
-        return list(filter(self._is_imported, self._snapshot.modules))
+    def _find_pending(self) -> Iterator[tuple[str, dict[str, Setting]]]:
+        for module, settings in self._snapshot.modules.items():
+            changed = {
+                name: each for name, each in settings.items() if each != self._applied.get((module, name))
+            }
+            if changed and self._is_imported(module):
+                yield module, changed
 
     def _is_imported(self, name: str) -> bool:
         module = sys.modules.get(name)
@@ -215,69 +182,24 @@ class Receiver:
             getattr(module.__spec__, "loader", None), _Loader
         )
 
-    def _apply_modules(self, names: list[str]) -> None:
-        for name, merge in self._plan_merges(names):
-            wanted = self._snapshot.modules[name]
-            self._obstacles.pop(name, None)
-            if merge.obstacles:
-                self._report(name, merge.obstacles)
-                self._withheld.update(each.address for each in wanted.walk() if each.address)
-            else:
-                merge.commit()
-                self._watcher.add_copies([(name, *path) for path in merge.changes], merge.originals)
-                self._applied[name] = wanted
+    def _apply_module(self, module: str, settings: dict[str, Setting]) -> None:
+        reasons = assign_settings(module, settings, self._counterparts)
+        for name, setting in settings.items():
+            self._applied[module, name] = setting
+            self._obstacles.pop((module, name), None)
+            if name in reasons:
+                self._obstacles[module, name] = (
+                    f"workers cannot get a copy of {module}.{name}: {reasons[name]}"
+                )
 
-    def _plan_merges(self, names: list[str]) -> Iterator[tuple[str, ModuleMerge]]:
-        modules = self._snapshot.modules
-        object_pairs = ObjectPairs(Describer(self._snapshot.scope, WorkerNamespace()))
-        pair_unnamed(self._snapshot.unnamed, object_pairs)
-        for name in self._find_imported():
-            # Pair the module itself, even if a variable of an earlier one holds it, as after a circular import.
-            object_pairs.objects[modules[name].address] = sys.modules[name]
-            object_pairs.pair_unchanged(modules[name], sys.modules[name], self._applied.get(name))
-        for name in names:
-            initialized = {(each,) for each in self._initialized.get(name, ())}
-            merge = ModuleMerge(object_pairs, initialized, self._withheld)
-            merge.add(modules[name], sys.modules[name], self._find_earlier(name))
-            yield name, merge
-
-    def _find_earlier(self, module: str) -> Description | None:
-        """Return what was last applied. Of a named setting that has changed since, nothing stays as the worker has it."""
-        earlier = self._applied.get(module)
-        if earlier is None:
-            return None
-        wanted = self._snapshot.modules[module].parts or {}
-        parts: Any = {
-            name: each if each == wanted.get(name) else None for name, each in (earlier.parts or {}).items()
-        }
-        return earlier._replace(parts=parts)
-
-    def _apply_library(self, name: str, values: dict[str, Description]) -> None:
-        changed = values
-        try:
-            earlier = self._libraries[name] if name in self._libraries else self._read_library(name)
-            changed = {key: each for key, each in values.items() if not each.equals(earlier.get(key))}
-            if copies := {key: pickle.loads(each.pickled) for key, each in changed.items() if each.pickled}:
-                ACCESSORS[name].write(sys.modules[name], copies)
-            # Django loads its settings at the first write, so only now does this process have its own values.
-            own = self._read_library(name)
-            left_out = {key for key in changed.keys() - copies.keys() if not values[key].equals(own.get(key))}
-        except Exception:  # noqa: BLE001 - whatever the library raises
-            left_out = set(changed)
+    def _apply_library(self, module: str, options: dict[str, Option]) -> None:
+        left_out = write_options(module, options, self._libraries.get(module))
         # What is left out is looked at again, because an initializer may set it.
-        self._libraries[name] = {key: each for key, each in values.items() if key not in left_out}
-        self._obstacles.pop(name, None)
+        self._libraries[module] = {key: each for key, each in options.items() if key not in left_out}
+        self._obstacles.pop(module, None)
         if left_out:
-            self._report(name, [(key,) for key in left_out])
-
-    def _read_library(self, name: str) -> dict[str, Description]:
-        describer = Describer(self._snapshot.scope)
-        values = ACCESSORS[name].read(sys.modules[name])
-        return {key: describer.describe_copy(each) for key, each in values.items()}
-
-    def _report(self, module: str, obstacles: list[Path]) -> None:
-        names = ", ".join(sorted({f"{module}.{path[0]}" for path in obstacles}))
-        self._obstacles[module] = f"workers cannot get a copy of {names}"
+            names = ", ".join(f"{module}.{key}" for key in sorted(left_out))
+            self._obstacles[module] = f"workers cannot get a copy of {names}"
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
@@ -285,7 +207,7 @@ class Receiver:
         """Return what the other finders do, with a loader that applies the settings if the module has any."""
         snapshot = self._snapshot
         is_copied = name in snapshot.modules or name in snapshot.libraries
-        if not (is_copied or snapshot.is_own(name) or name in (self._comparison or ())):
+        if not (is_copied or name in snapshot.own_modules):
             return None
         finders = [
             each for each in sys.meta_path[sys.meta_path.index(self) + 1 :] if hasattr(each, "find_spec")
@@ -294,6 +216,11 @@ class Receiver:
         if spec is not None and hasattr(spec.loader, "exec_module"):
             spec.loader = _Loader(spec, self)
         return spec  # type: ignore[no-any-return]
+
+
+def _create_counterparts(snapshot: Snapshot) -> Counterparts:
+    named = {(module, name) for module, settings in snapshot.modules.items() for name in settings}
+    return Counterparts(snapshot.list_holders(), snapshot.find_scope(), named)
 
 
 class _Loader:

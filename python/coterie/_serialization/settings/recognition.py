@@ -13,8 +13,8 @@ from typing import Any
 from coterie._base.inspection.objects import stored_attributes
 from coterie._serialization import introspection
 from coterie._serialization.fingerprints import ATOMS
-from coterie._serialization.settings.descriptions import Scope, is_proxy, read_parts
 from coterie._serialization.settings.digests import Digests
+from coterie._serialization.settings.values import Scope, is_proxy, read_parts
 
 #: Says for each key of a module's `Digests` whether it can be a setting.
 Candidates = dict[str, bool]

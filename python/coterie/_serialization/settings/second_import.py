@@ -18,9 +18,9 @@ from typing import NamedTuple
 
 from coterie._base.borrowed import stdlib
 from coterie._serialization import script
-from coterie._serialization.settings.descriptions import Scope
 from coterie._serialization.settings.digests import Digests, Variable, digest_module
 from coterie._serialization.settings.libraries import is_django_ready, set_up_django
+from coterie._serialization.settings.values import Scope
 
 
 class Import(NamedTuple):

@@ -349,7 +349,7 @@ def test_a_pool_refuses_a_held_sentinel_that_has_taken_the_name_of_another(tmp_p
             except coterie.ConfigError as error: print(error)
     """
     output, _ = run_program(tmp_path, "joblib", "import marks", main, marks=marks)
-    assert "both marks.CURRENT and marks.NEW" in output
+    assert "marks.SEEN: the object in marks.CURRENT and marks.NEW equals only itself" in output
     assert output.endswith("\nTrue\n")
 
 
@@ -385,3 +385,63 @@ def look(): return settings.SINK.locked()
         tmp_path, runner, "from shop import begin, look", main, shop=shop, conf="SINK = None"
     )
     assert outputs == ("False\n", "")
+
+
+# The source of `config`, the program's change, and an expression that a worker must agree on. `config.IT` is named.
+COPIES = {
+    "array_under_two_names": (
+        "import numpy\nIT = OTHER = numpy.zeros(3)",
+        "IT[1] = 1",
+        "OTHER.sum(), OTHER is IT",
+    ),
+    "default_argument": ("IT = []\ndef get(it=IT): return it", "IT.append(1)", "get()"),
+    "other_profile": (
+        "ALL = {'a': {'dev': {'db': [1]}, 'live': {'db': [2]}}}\nIT = ALL['a']['dev']",
+        "IT = ALL['a']['live']",
+        "IT, ALL",
+    ),
+    "other_sentinel": (
+        "OFF, ON = object(), object()\nIT = FIRST = [OFF]",
+        "IT = [ON]",
+        "IT[0] is ON, FIRST[0] is OFF",
+    ),
+    "removed_attribute": ("class C: pass\nIT = C(); IT.a = 1", "del IT.a", "vars(IT)"),
+    "slots": ("class C: __slots__ = 'a',\nIT = OTHER = C(); IT.a = 1", "IT.a = 2", "OTHER.a"),
+    "factory": ("IT = collections.defaultdict(list)", "IT = collections.defaultdict(int)", "IT[1]"),
+    "inner_class": ("class IT:\n class Db: port = 1", "IT.Db.port = 2", "IT.Db.port"),
+    "cycle": ("IT = [1]", "IT.append(IT)", "IT[1] is IT"),
+    "same_lambda": ("seen = []\nIT = {'a': lambda: seen}", "IT['b'] = 1", "IT['a']() is seen, IT['b']"),
+    "new_lambda": ("ON = object()\nIT = lambda: 1", "IT = lambda: ON", "IT() is ON"),
+    "stream": ("IT = sys.stdout", "IT = sys.stderr", "IT is sys.stderr"),
+}
+
+
+@pytest.mark.slow
+def test_a_copy_fills_the_imports_object_only_if_that_has_the_same_names(tmp_path):
+    modules = {
+        f"with_{name}": f"{source}\ndef change():\n global IT\n {change}\ndef look(): return {expression}"
+        for name, (source, change, expression) in COPIES.items()
+    }
+    definitions = f"import {', '.join(modules)}\nMODULES = [{', '.join(modules)}]\n"
+    definitions += "def look(): return {each.__name__: each.look() for each in MODULES}"
+    main = """
+        for each in MODULES: each.change()
+        print(run(settings=[f"{each.__name__}.IT" for each in MODULES]), look(), sep="\\n")
+    """
+    there, here = run_program(tmp_path, "joblib", definitions, main, **modules)[0].splitlines()
+    assert there == here
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("source", "change", "reason"),
+    [
+        ("IT = None", "config.IT = [object()]", "equals only itself"),
+        ("IT = bytearray(1)\ndef get(it=IT): pass", "config.IT[0] = 1", "config.get holds it too"),
+    ],
+)
+def test_a_value_that_can_be_neither_filled_in_nor_assigned_is_refused(tmp_path, source, change, reason):
+    main = f"{change}\ntry: run(settings=['config.IT'])\nexcept coterie.ConfigError as error: print(error)"
+    output, _ = run_program(tmp_path, "joblib", "import config\ndef look(): config", main, config=source)
+    assert "cannot get a copy of config.IT: " in output
+    assert reason in output
