@@ -12,7 +12,8 @@ import socket
 import struct
 import traceback
 import warnings
-from collections.abc import Iterable, Iterator
+import weakref
+from collections.abc import Callable, Iterable, Iterator
 from multiprocessing import process as processes
 from typing import Any
 
@@ -33,8 +34,11 @@ REPLY = struct.Struct("=i")
 START = b"S"
 REAP = b"R"
 LEAVE = b"L"
+CALL = b"C"
 # Sent in place of an exit status when the process is not a child of the template, so that its status is unknown.
 UNKNOWN = -(1 << 31)
+#: Functions that the pool may ask a forked template to call, by number. They see the program's state at the fork.
+functions: weakref.WeakValueDictionary[int, Callable[[], int]] = weakref.WeakValueDictionary()
 _RUNS_ATEXIT = CAN_FORK and stdlib.forks_run_atexit()
 
 
@@ -93,6 +97,8 @@ def serve(channel: socket.socket, plan: Plan) -> None:
             break
         if command == START:
             start(worker, number)
+        elif command == CALL:
+            channel.sendall(REPLY.pack(functions[number]()))
         else:
             # Workers are reaped only on request, so that a process id stays valid while the pool may signal it.
             workers.discard(number)

@@ -28,8 +28,6 @@ _OBJECTS_MAX = 1000
 # An array that has more than `_BYTES_MAX` bytes is compared by about this many evenly spaced elements. So is a long
 # container inside a large value.
 _SAMPLE = 128
-# A map also compares a checksum of this many bytes of arrays, which takes a few milliseconds.
-_CHECKED_BYTES = 1 << 23
 # A single call does not compare the contents of a value with more objects than this, which takes longer than the call.
 _OBJECTS_OF_SMALL = 50
 # The standard library's classes that hold the program's values: as items or arguments, and as attributes.
@@ -45,6 +43,8 @@ _HOLDERS = (
     MethodType,
     introspection.Cached,
 )
+# The attributes in which pandas's own kinds of columns, such as dates and text, keep their data.
+_COLUMN_DATA = ("_ndarray", "_data", "_mask", "_pa_array")
 _IMMUTABLE: tuple[Any, ...] = (*ATOMS, type(...), ModuleType)
 _RECORDS = ("types.SimpleNamespace", "argparse.Namespace")
 _TABLES = (("numpy", "ndarray"), ("pandas", "DataFrame"), ("pandas", "Series"))
@@ -57,7 +57,7 @@ class Fingerprint:
     def __init__(self, value: object) -> None:
         self._value = _reference(value)
         self._kind = type(value)
-        contents = Contents(value, is_thorough=True)
+        contents = Contents(value)
         self.contents = contents
         # While these objects live, no other object can have one of their addresses.
         self._identified = [_reference(each) for each in contents.identified]
@@ -76,8 +76,12 @@ class Fingerprint:
             return True
         if any(each() is None for each in self._identified):
             return False
-        now = Contents(value, is_thorough=is_thorough)
-        return now.data == self.contents.data and (not is_thorough or now.checksum == self.contents.checksum)
+        return Contents(value).data == self.contents.data
+
+    def compute_checksum(self) -> int:
+        """Return a checksum of all that the value holds now. It is 0 if the value is nested too deeply for that."""
+        contents = _WholeContents(self._value())
+        return contents.checksum if contents.is_complete else 0
 
 
 def _reference(value: object) -> Callable[[], object]:
@@ -91,11 +95,13 @@ def _reference(value: object) -> Callable[[], object]:
 class Contents:
     """What a value consists of."""
 
-    def __init__(self, value: object, *, is_thorough: bool = False) -> None:
+    _objects_max: float = _OBJECTS_MAX
+    _items_max: float = _BYTES_MAX
+
+    def __init__(self, value: object) -> None:
         self.data = bytearray()
-        #: With `is_thorough`, a checksum of the arrays of which `data` has only a sample.
-        self.checksum = 0
-        self._checksum_room = _CHECKED_BYTES if is_thorough else 0
+        #: Whether `data` leaves out a part of the value.
+        self.is_sampled = False
         self.length = _length(value)
         self.is_large = False
         #: The program's own functions, classes and modules that the value refers to.
@@ -110,13 +116,15 @@ class Contents:
         #: Whether the value has nothing to compare but its identity.
         self.is_opaque = issubclass(type(value), (FunctionType, type, ModuleType)) or _is_opaque(type(value))
         self._count = 0
-        if type(value) in ATOMS:
-            return
         self._end = _BYTES_MAX
         self._shortens = False
+        if type(value) not in ATOMS:
+            self._read(value)
+
+    def _read(self, value: object) -> None:
         if not self._walk(value):
             # Walk again with samples of the long parts, so that they do not hide the small ones that follow them.
-            self.is_large = True
+            self.is_large = self.is_sampled = True
             self._shortens = True
             self._count = 0
             self._end = len(self.data) + _BYTES_MAX
@@ -141,7 +149,8 @@ class Contents:
         """Return what is compared of an object that is not plain data."""
         self._count += 1
         kind = type(thing)
-        if self._count > _OBJECTS_MAX:
+        if self._count > self._objects_max:
+            self.is_sampled = True
             return None
         if issubclass(kind, (FunctionType, type, ModuleType)):
             if is_user_code(thing):
@@ -155,8 +164,19 @@ class Contents:
             self.generators.append(thing)
             return self._address(thing)
         self.has_file |= kind is io.TextIOWrapper
-        state = kind, _items(thing), read_attributes(thing) or self._address(thing)
+        state = kind, self._read_items(thing), read_attributes(thing) or self._address(thing)
         return _shortened(state) if self._shortens else state
+
+    def _read_items(self, thing: Any) -> object:
+        """Return the items of a subclass of a built-in container, such as a `defaultdict`."""
+        base: Any
+        for base in (dict, list, tuple, set, deque):
+            if issubclass(type(thing), base):
+                if base.__len__(thing) < self._items_max:
+                    return dict.copy(thing) if base is dict else list(base.__iter__(thing))
+                self.is_sampled = True
+                return base.__len__(thing)
+        return None
 
     def _address(self, thing: object) -> int:
         self.identified.append(thing)
@@ -166,16 +186,40 @@ class Contents:
         if is_shared(array):
             self.shared_arrays.add(id(array))
             return self._address(array)
-        plain = sys.modules["numpy"].asarray(array)
+        return self._read_array(sys.modules["numpy"].asarray(array))
+
+    def _read_array(self, plain: Any) -> object:
         if plain.nbytes <= _BYTES_MAX:
             return plain.shape, hash(plain.tobytes())
-        if plain.nbytes <= self._checksum_room and not plain.dtype.hasobject:
-            self._checksum_room -= plain.nbytes
-            self.checksum = zlib.crc32(plain.tobytes("A"), self.checksum)
+        self.is_sampled = True
         # A step that is coprime to the size does not keep to some of a table's columns.
         steps = itertools.count(plain.size // _SAMPLE + 1)
         step = next(each for each in steps if math.gcd(each, plain.size) == 1)
         return plain.shape, hash(plain.flat[::step].tobytes())
+
+
+class _WholeContents(Contents):
+    """Reads all of a value, and keeps only a checksum."""
+
+    _objects_max = _items_max = math.inf
+    checksum = 0
+    is_complete = False
+
+    def _read(self, value: object) -> None:
+        self.is_complete = self._walk(value)
+
+    def write(self, data: bytes) -> None:
+        self.checksum = zlib.crc32(data, self.checksum)
+
+    def _read_array(self, plain: Any) -> object:
+        if plain.dtype.hasobject:
+            return plain.tolist()
+        if plain.flags.forc:
+            self.write(plain.ravel("K").view("u1"))
+        else:
+            for start in range(0, plain.size, _BYTES_MAX):
+                self.write(plain.flat[start : start + _BYTES_MAX].tobytes())
+        return plain.shape
 
 
 class _Walker(pickle.Pickler):
@@ -233,17 +277,6 @@ def _length(value: Any) -> int | None:
     return len(value) if type(value) in (dict, list, set) else None
 
 
-def _items(thing: Any) -> object:
-    """Return the items of a subclass of a built-in container, such as a `defaultdict`."""
-    if issubclass(type(thing), dict):
-        return dict.copy(thing) if dict.__len__(thing) < _BYTES_MAX else dict.__len__(thing)
-    base: Any
-    for base in (list, tuple, set, deque):
-        if issubclass(type(thing), base):
-            return list(base.__iter__(thing)) if base.__len__(thing) < _BYTES_MAX else base.__len__(thing)
-    return None
-
-
 def read_attributes(thing: object) -> object:
     """Return the attributes that make up an object's value. A library's private attributes are often only caches."""
     kind = type(thing)
@@ -255,6 +288,8 @@ def read_attributes(thing: object) -> object:
         # pandas has no public way to reach its arrays without copying them. Without this one, only rebinding is noticed.
         blocks = getattr(attributes["_mgr"], "blocks", ())
         return [block.values for block in blocks]
+    if package == "pandas" and (arrays := [attributes[name] for name in _COLUMN_DATA if name in attributes]):
+        return arrays
     if package in sys.stdlib_module_names or is_user_code(kind):
         return attributes
     # Generators are kept, because SciPy's distributions hold theirs in a private attribute.

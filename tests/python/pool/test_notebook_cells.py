@@ -44,6 +44,11 @@ SWEEPS = [
     ("rates = [0] * 50_000", "rates[0]", "rates[0] = value"),
     ("weights = np.zeros(1 << 18)", "weights[5]", "weights[:] = value"),
     ("weights = np.zeros(1 << 17)", "weights[54_321]", "weights[54_321] = value"),
+    ("weights = np.zeros(3_000_000)", "weights[1_234_567]", "weights[1_234_567] = value"),
+    ("columns = np.zeros((100_000, 3))[:, 1]", "columns[54_321]", "columns[54_321] = value"),
+    ("rates = [0] * 200_000", "rates[123_457]", "rates[123_457] = value"),
+    ("nested = {n: [0] for n in range(100_000)}", "nested[54_321][0]", "nested[54_321][0] = value"),
+    ("boxes = [types.SimpleNamespace(n=0) for _ in range(1500)]", "boxes[1499].n", "boxes[1499].n = value"),
     ("config = {'rows': [1.5] * 100_000, 'rate': 0}", "config['rate']", "config['rate'] = value"),
     ("class Fit: pass\nfit = Fit(); fit.text = 'x' * 200_000; fit.rate = 0", "fit.rate", "fit.rate = value"),
     ("table = np.zeros(3)", "table[1]", "table = np.full(3, value)"),
@@ -59,6 +64,11 @@ SWEEPS = [
     ("inner = 0\nclass Reader:\n  def read(self): return inner", "Reader().read()", "inner = value"),
     ("def helper(): return 0", "helper()", "helper = lambda: value"),
     ("import pandas\nframe = pandas.DataFrame({'a': [0]})", "frame.a[0]", "frame['a'] = value"),
+    (
+        "tall = pandas.DataFrame({'a': ['0'] * 50_000})",
+        "int(tall.a[4321])",
+        "tall.loc[4321, 'a'] = str(value)",
+    ),
     ("rows = pandas.DataFrame({'a': [1, 2, 3]}); most = 0", "len(rows.query('a <= @most'))", "most = value"),
 ]
 
@@ -80,6 +90,21 @@ results = [each.get() for each in results]
 assert results == [[10] * 3, [20] * 3, [30] * 3], ({write!r}, results)
 """)
     assert run_cells(tmp_path, *cells) == ""
+
+
+@pytest.mark.unix("fork")
+def test_a_map_sends_a_large_global_only_after_a_change(tmp_path: Path) -> None:
+    definitions = """
+grid = np.zeros(3_000_000)
+def look(_): return grid.ctypes.data, grid[1_234_567]
+"""
+    sweep = """
+with coterie.Pool(1) as pool:
+    assert pool.map(look, [0]) == [look(0)]  # the inherited array
+    grid[1_234_567] = 1
+    assert pool.map(look, [0])[0][1] == pool.apply(look, [0])[1] == 1
+"""
+    assert run_cells(tmp_path, definitions, sweep) == ""
 
 
 def test_every_kind_of_call_sees_a_sweep_and_tasks_keep_their_state(tmp_path: Path) -> None:

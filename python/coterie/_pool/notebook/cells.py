@@ -47,7 +47,7 @@ class CellWorkers:
 
     def begin(self, starter: Starter) -> None:
         """Note that the workers start now."""
-        self.snapshot.describe_workers(starter.main, is_forked=isinstance(starter, ForkedTemplate))
+        self.snapshot.describe_workers(starter.main, starter if isinstance(starter, ForkedTemplate) else None)
         if not self._are_kept:
             self._cell = kernels.cell()
 

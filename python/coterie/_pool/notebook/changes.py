@@ -18,8 +18,10 @@ from typing import Any, NamedTuple, NoReturn
 
 from coterie._base.inspection.bytecode import operand_names
 from coterie._base.inspection.origins import is_user_code
+from coterie._pool import template
 from coterie._pool.functions import Function, dump_reusable
 from coterie._pool.side_effects import SideEffectError
+from coterie._pool.starters.templates import ForkedTemplate
 from coterie._serialization import introspection
 from coterie._serialization.fingerprints import ATOMS, Contents, Fingerprint, is_generator
 from coterie._serialization.initialized import record, sent_generator
@@ -51,6 +53,28 @@ _Change = tuple[str, str, str, int, bytes | list[object]]
 _EnvironmentChange = tuple[str, str | None, str | None]
 
 
+class _Original:
+    """A large value as the workers have inherited it.
+
+    Only a map needs its checksum. The template still has the old value then, so that starting workers costs nothing.
+    """
+
+    def __init__(self, fingerprint: Fingerprint) -> None:
+        self._fingerprint = fingerprint
+        self._number = next(_serial_numbers)
+        self._checksum: int | None = None
+        template.functions[self._number] = self
+
+    def __call__(self) -> int:
+        return self._fingerprint.compute_checksum() >> 1  # a template's reply has 31 bits
+
+    def is_unchanged(self, forked: ForkedTemplate | None) -> bool:
+        """Return whether the value is known to be the same as at the fork."""
+        if self._checksum is None and forked is not None:
+            self._checksum = forked.call(self._number)
+        return self._checksum is not None and self._checksum == self()
+
+
 class Snapshot:
     """The variables of a notebook, and of its own modules and classes, when a pool's workers started."""
 
@@ -58,26 +82,30 @@ class Snapshot:
         self._settings = settings
         self._main = WorkerNamespace()
         self._is_forked = True
+        self._template: ForkedTemplate | None = None
         self._environment = dict(os.environ)
         # Comparing the private dict behind `os.environ` is many times faster than comparing the mapping.
         self._environment_data = dict(vars(os.environ).get("_data", {}))
         self._fingerprints: dict[_Variable, Fingerprint] = {}
-        # The last change of each variable.
-        self._sent: dict[_Variable, tuple[Fingerprint, _Change]] = {}
+        # The values of which a fingerprint has only a sample.
+        self._originals: dict[_Variable, _Original] = {}
+        # The last change of each variable, and the checksum of such a value if a map has sent it.
+        self._sent: dict[_Variable, tuple[Fingerprint, int | None, _Change]] = {}
         self._generators: list[object] = []
         # The functions, classes and modules that the workers have.
         self._inherited = {
             id(each): each for each in introspection.walk([sys.modules["__main__"]], self._record)
         }
 
-    def describe_workers(self, main: WorkerNamespace, *, is_forked: bool) -> None:
+    def describe_workers(self, main: WorkerNamespace, forked: ForkedTemplate | None) -> None:
         """Note how the workers have started.
 
         Unless they are forked, they have none of the variables. Functions then bring their own globals, and those of
         modules are sent only if `settings=` names them.
         """
         self._main = main
-        self._is_forked = is_forked
+        self._template = forked
+        self._is_forked = forked is not None
 
     def generators(self) -> list[object]:
         """Return the random generators that the variables and functions held."""
@@ -94,6 +122,8 @@ class Snapshot:
         elif isinstance(owner, (type, ModuleType)):
             for variable, value in _variables(owner, list(vars(owner))):
                 fingerprint = self._fingerprints[variable] = Fingerprint(value)
+                if fingerprint.contents.is_sampled:
+                    self._originals[variable] = _Original(fingerprint)
                 self._generators += fingerprint.contents.generators
                 yield from fingerprint.contents.code
             if isinstance(owner, type):
@@ -115,7 +145,7 @@ class Snapshot:
             *(each if callable(each) else type(each) for each in arguments if type(each) not in ATOMS),
         ]
         changed: dict[_Variable, object] = {}
-        parts = functools.partial(self._compare, changed, is_map=is_map)
+        parts = functools.partial(self._compare, changed, set(), is_map=is_map)
         reached = list(introspection.walk(_code_in(roots), parts))
         if is_map:
             # The map's items are not all known, so include each class that has a method which the code may call.
@@ -146,22 +176,39 @@ class Snapshot:
             each for each in classes if any(not name.startswith("__") for name in names & vars(each).keys())
         ]
 
-    def _compare(self, changed: dict[_Variable, object], code: object, *, is_map: bool) -> Iterator[object]:
-        """Add to `changed` the variables of a function or class that must be sent. Yield the code that it refers to."""
+    def _compare(
+        self, changed: dict[_Variable, object], read_whole: set[_Variable], code: object, *, is_map: bool
+    ) -> Iterator[object]:
+        """Add to `changed` the variables of a function or class that must be sent. Yield the code that it refers to.
+
+        A map compares large values whole, unless they are in `read_whole` already.
+        """
         if isinstance(code, FunctionType):
             yield from _code_in(introspection.held(code))
         elif isinstance(code, type):
             yield from _methods(code)
         is_inherited = self._is_forked and id(code) in self._inherited
         for variable, value in _used_by(code):
+            # A function that is sent by value brings the globals of ``__main__``, but not those of other modules.
+            is_carried = not is_inherited and variable.module == "__main__"
+            if is_map and not is_carried and variable in self._originals and variable not in read_whole:
+                read_whole.add(variable)
+                self._compare_whole(variable, value)
             fingerprint = self._fingerprints.get(variable)
             if fingerprint is not None and fingerprint.matches(value, is_thorough=is_map):
                 yield from fingerprint.contents.code
                 continue
             yield from _code_in([value])
-            # A function that is sent by value brings the globals of ``__main__``, but not those of other modules.
-            if (is_inherited or variable.module != "__main__") and self._can_replace(variable):
+            if not is_carried and self._can_replace(variable):
                 changed[variable] = value
+
+    def _compare_whole(self, variable: _Variable, value: object) -> None:
+        """Forget the fingerprint of a large value that has changed, so that single calls send it too from now on."""
+        fingerprint, original = self._fingerprints.get(variable), self._originals[variable]
+        if fingerprint is None or not self._can_replace(variable):
+            return
+        if not (fingerprint.matches(value, is_thorough=True) and original.is_unchanged(self._template)):
+            self._fingerprints.pop(variable, None)
 
     def _compare_environment(self) -> tuple[_EnvironmentChange, ...]:
         """Return the environment variables that have changed."""
@@ -179,9 +226,13 @@ class Snapshot:
 
     def _change(self, variable: _Variable, value: object, *, is_map: bool) -> _Change:
         """Pickle a variable's new value, or an `_Unsent` if that is impossible."""
-        if variable in self._sent and self._sent[variable][0].matches(value, is_thorough=is_map):
-            return self._sent[variable][1]
+        earlier, checksum, change = self._sent.get(variable, (None, None, None))
+        if earlier and change and earlier.matches(value, is_thorough=is_map):
+            needs_checksum = is_map and earlier.contents.is_sampled
+            if not needs_checksum or checksum == earlier.compute_checksum():
+                return change
         fingerprint = Fingerprint(value)
+        checksum = fingerprint.compute_checksum() if is_map and fingerprint.contents.is_sampled else None
         reason = "a copy would lose what tasks write to its file" if fingerprint.contents.has_file else None
         pickled: bytes | list[object] = [value]
         if reason is None:
@@ -197,7 +248,7 @@ class Snapshot:
         change = (*variable, next(_serial_numbers), pickled)
         # A newer function is pickled together with its globals, which may change too.
         if reason is not None or all(id(each) in self._inherited for each in fingerprint.contents.code):
-            self._sent[variable] = fingerprint, change
+            self._sent[variable] = fingerprint, checksum, change
         return change
 
 

@@ -20,7 +20,7 @@ from coterie._coterie import pool_await_end
 from coterie._pool import forks, template
 from coterie._pool.relay import READY
 from coterie._pool.starters import CHECKED_FORK, Starter
-from coterie._pool.template import LEAVE, REAP, REPLY, REQUEST, START, UNKNOWN, Plan
+from coterie._pool.template import CALL, LEAVE, REAP, REPLY, REQUEST, START, UNKNOWN, Plan
 from coterie._serialization.namespaces import InheritedNamespace
 
 # A child sends this instead of `READY` if it was forked while another thread was importing a module. That
@@ -90,6 +90,8 @@ class Template(Starter):
         self._numbers: deque[tuple[int, int]] = deque()
         # The process ids of initial workers, if they were read from the channel before `start` asked for them.
         self._begun: dict[int, int] = {}
+        # Whether Ctrl-C has ended the wait for a reply, which must be read before the next one.
+        self._is_reply_due = False
         self._channel, theirs = socket.socketpair()
         try:
             self._launch(theirs)
@@ -135,7 +137,7 @@ class Template(Starter):
             with contextlib.suppress(OSError):
                 os.waitpid(self._pid, 0)
             # The surviving workers keep their process numbers, so the new template starts workers only on request.
-            self.starts_early = False
+            self.starts_early = self._is_reply_due = False
             self._channel, theirs = socket.socketpair()
             self._launch(theirs)
 
@@ -183,10 +185,15 @@ class Template(Starter):
     def _ask(self, verb: bytes, worker: int, number: int) -> int:
         # The template sends the process ids of the initial workers before it replies to this request.
         self._read_first_pids()
+        if self._is_reply_due:
+            self._read_reply()
         # Ignore a failed send: `_read_reply` reports that the template has died.
         with contextlib.suppress(OSError):
             self._channel.sendall(REQUEST.pack(verb, worker, number))
-        return self._read_reply()
+        self._is_reply_due = True
+        reply = self._read_reply()
+        self._is_reply_due = False
+        return reply
 
     def _read_reply(self) -> int:
         if (reply := self._receive(socket.MSG_WAITALL)) is None:
@@ -238,11 +245,19 @@ class ForkedTemplate(Template):
         if is_checked and forks.has_python_threads():
             reports, relay.report = os.pipe()
         super().__init__(plan, starts_early=starts_early)
+        self._first_pid = self._pid
         if reports >= 0:
             # Close this process's write end, so that the pipe reports end of file if all children die.
             os.close(relay.report)
             relay.report = -1
             self._check(reports)
+
+    def call(self, number: int) -> int | None:
+        """Return the result of one of `template.functions` at the time of the fork, or None if that state is lost."""
+        with self._lock, contextlib.suppress(OSError):
+            if self._pid == self._first_pid:
+                return self._ask(CALL, 0, number)
+        return None
 
     def _create_process(self, theirs: socket.socket) -> None:
         # Flush the streams, or each worker would inherit the buffered text and write it again.
