@@ -66,6 +66,8 @@ mod _coterie {
         named_secret, read_certificates, restore,
     };
     #[pymodule_export]
+    use super::cluster::patch::{patch_apply, patch_between};
+    #[pymodule_export]
     use super::cluster::rate::rate_decide;
     #[pymodule_export]
     use super::cluster::simulated::PySimulatedCluster;

@@ -7,6 +7,7 @@
 //! - [`raft`], [`textbook`]: consensus; small protocols for teaching and first experiments
 //! - [`replica`], [`state`]: a replicated state machine on Raft, with client sessions and leases
 //! - [`store`]: the replicated keys, locks, leases and queues
+//! - [`patch`]: the differences between the stored states of a shared object
 //! - [`verification`]: a deterministic simulator, and checkers of its histories
 //! - [`base`]: ids, instants, random numbers, the wire format and the write-ahead log
 //!
@@ -103,6 +104,7 @@ extern crate self as coterie_core;
 pub mod balance;
 pub mod base;
 mod lease;
+pub mod patch;
 pub mod raft;
 pub mod replica;
 pub mod ring;

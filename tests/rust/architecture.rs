@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 const MAY_USE: &[(&str, &str)] = &[
     ("core/base", ""),
     ("core/state", ""),
+    ("core/patch", ""),
     ("core/ring", "base"),
     ("core/balance", "base ring"),
     ("core/textbook", "base"),
