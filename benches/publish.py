@@ -33,6 +33,7 @@ ROOT = Path(__file__).resolve().parents[1]
 TABLES = {
     "members": "bench_members.py --without inside,follower --kills 3",
     "recipes": "bench_kit.py --only object,read,mirror,queue,transaction",
+    "objects": "bench_objects.py",
     "tasks": "bench_tasks.py",
     "rate limits": "bench_rate_limits.py",
     "local": "bench_local.py",

@@ -7,13 +7,14 @@ import contextlib
 import itertools
 import time
 from types import SimpleNamespace
+from unittest import mock
 
 from coterie import _coterie
 from coterie._cluster.operations import archive, archive_reader
 from coterie._cluster.operations.archive_files import Location
 from coterie._cluster.recipes import followers_sync as followers
 from coterie._cluster.recipes.objects import (
-    calls_sync as calls,
+    definitions,
     encoding,
     histories,
     logs,
@@ -24,10 +25,10 @@ from coterie._cluster.recipes.objects import (
 from coterie._cluster.recipes.objects.errors import CannotFollowError
 from coterie._cluster.recipes.objects.fingerprints import fingerprint_of
 from coterie._cluster.recipes.pickling.copies import copy_of
-from coterie._cluster.recipes.pickling.pickles import dumps, loads, state_digest
+from coterie._cluster.recipes.pickling.pickles import dumps, loads
 from coterie._cluster.recipes.pickling.shapes import ShapeError
 
-__all__ = ["ShapeError", "copy_of", "dumps", "fingerprint_of", "loads", "state_digest"]
+__all__ = ["ShapeError", "copy_of", "dumps", "fingerprint_of", "loads"]
 
 # Raft
 
@@ -116,6 +117,11 @@ def kill(client):
     client._core.close()
 
 
+def storing_calls():
+    """Return a context manager. An object that is opened in it stores its calls, as it did up to 0.10.0."""
+    return mock.patch.object(definitions, "_BUILT_IN", mock.MagicMock(__contains__=lambda *_: True))
+
+
 def stop_snapshot_timer(monkeypatch):
     monkeypatch.setattr(snapshots.SnapshotPolicy, "delay", lambda _: 3600.0)
 
@@ -141,10 +147,6 @@ def set_closing_timeouts(monkeypatch, *, flush, silence):
     monkeypatch.setattr(snapshots, "_SILENCE", silence)
 
 
-def wait_long_for_other_copies(monkeypatch):
-    monkeypatch.setattr(calls, "_DOUBT", 30)
-
-
 def skip_readability_check(monkeypatch):
     monkeypatch.setattr(encoding.CallCodec, "check_readable", lambda *_: None)
 
@@ -159,10 +161,11 @@ def pack_call(call):
 
 def record_call(factory, method, arguments):
     """Run a call on a new copy. Return its record, and whether it has compared values."""
-    caller = replicas.Replica("fees", factory)
+    with storing_calls():
+        caller = replicas.Replica("fees", factory)
     command = caller.calls.encode(method, tuple(arguments), {})
     batch = pack_call(caller.calls.with_sorted_shapes(command, caller.state) if method == "sort" else command)
-    caller.apply(1, batch, is_ours=True, tag=caller.definition.tag)
+    caller.apply(batch, is_ours=True, tag=caller.definition.tag)
     return (batch, caller.definition.tag), caller.history.compared
 
 
@@ -171,7 +174,7 @@ def replay_call(factory, record):
     batch, tag = record
     other = replicas.Replica("fees", factory)
     with contextlib.suppress(CannotFollowError):
-        other.apply(1, batch, is_ours=False, tag=tag)
+        other.apply(batch, is_ours=False, tag=tag)
     return other.history.commands
 
 
@@ -186,15 +189,6 @@ class LocalCopy:
 
     def is_behind(self):
         return self._follower.log.position.behind
-
-    def is_troubled(self):
-        return self._follower.log.position.is_troubled
-
-    def code_tag(self):
-        return self._follower.replica.definition.tag
-
-    def applied_calls(self):
-        return self._follower.replica.history.commands
 
     def pause(self):
         """Return a context manager in which the copy applies nothing."""

@@ -492,13 +492,14 @@ class Client(BaseClient):
             The object's name. All processes that use this name share the object.
         factory
             A class or a function that returns the initial object. The first change stores that initial state,
-            so changing `factory` later does not reset the object.
+            so changing `factory` later does not reset the object. If your class gets another initial state each
+            time, as with a random id, the first process that opens it stores its state.
         linearizable
             Whether reads see all changes that any process has completed. Each read then asks the cluster, so it raises
             during an outage, and is awaited in an event loop. It writes nothing, so it also works in a full store. With
             False, each process reads its own copy, which contains at least that process's changes.
         codec
-            The format of stored calls and snapshots, which must be the same in all processes. ``"json"``
+            The format of the state and of the arguments, which must be the same in all processes. ``"json"``
             allows only plain data (numbers, strings, bytes, lists, tuples, sets, dicts, and the object's own
             class), and cannot run code when it is read.
         version
@@ -508,53 +509,39 @@ class Client(BaseClient):
             A function that takes the stored object and its lower version. It changes the object or returns a
             new object, and must be deterministic.
         replay
-            Applies if the latest calls were made by different code, and no process writes a snapshot of their result
-            within the client's `timeout`. By default, opening the object then raises `StoppedError`. With True, this
-            process runs those calls with its own code, which may change their effect. The process skips calls that it
-            cannot read or whose method no longer exists. It does not run calls of a later `version`, or calls of your
+            Applies to stored calls that this process cannot be sure to repeat with the same effect, if no process
+            stores their result within the client's `timeout`. These are calls of a built-in container that compare
+            instances of a changed class, and calls that an earlier release of Coterie has stored for other code. By
+            default, opening the object then raises `StoppedError`. With True, this process runs those calls with its
+            own code, and skips those that it cannot read. It does not run calls of a later `version`, or calls of your
             methods that would have to run before `migrate`.
         check_methods
-            Whether a changing method raises `ConfigError` if its own code names a clock or a source of random values,
-            such as `time.time`, `uuid.uuid4` or `random.choice`, or if it changes an attribute of its class. Pass False
-            if these never affect the object, as when a method only logs the time.
+            Whether a call raises `ConfigError` if it changes a public attribute of the class that holds a number, a
+            list, a dict or a set, because that change would be lost. Pass False if the attribute is only a cache.
 
         Returns
         -------
         SharedObject
             The shared object has the methods and operators of the object that `factory` returns. Methods marked with
-            `coterie.client.reads` run locally. All other methods run in every process that has opened the object, in
-            the same order, so they must depend only on the object and their arguments.
+            `coterie.client.reads` run on the local copy. Any other method of your class runs in the calling process,
+            and again if another process has changed the object before the new state is stored.
 
         Notes
         -----
-        You can change your class between deployments. "Deploying changed code" in :doc:`/objects` says how. While
-        processes with different code change an object, and for a minute afterward, every call writes a snapshot,
-        which is slower.
-
-        To tell whether two processes have the same code, Coterie compares the version of Python, the object's
-        class, its bases, and the classes of its initial attributes. It also compares the functions, classes,
-        constants and modules of your program that these classes use. It does not see the following, so increase
-        `version` if a change to one of them alters a method's effect:
-
-        - Installed libraries, files, environment variables, and imported modules without a ``.py`` file.
-        - The classes of arguments and nested values, unless an annotation names them and they are imported outside
-          ``if TYPE_CHECKING:``.
-        - Data that other modules put into a mutable value.
-        - Global instances of a library's classes, unless the variable's name is uppercase.
-        - Anything that is looked up by a computed name or through `importlib`.
-
         If a stored value no longer fits its class, ``migrate`` finds a placeholder object in its place. The
         placeholder has the stored fields, or the ``name`` of the enum member. Replace or delete it. A removed class
         must stay importable until the migration has run.
         """
         modes = {"linearizable": linearizable, "replay": replay}
         check_flags(**modes, check_methods=check_methods)
-        # Leave out the default, so that release 0.9.0 can use a pickle of the object.
-        checks = {} if check_methods else {"check_methods": False}
-        replica = functools.partial(Replica, text("name", name), factory, codec, version, migrate, **checks)
-        opener = methodcaller(
-            "object", name, factory, codec=codec, version=version, migrate=migrate, **modes, **checks
-        )
+        options: dict[str, Any] = {
+            "codec": codec,
+            "version": version,
+            "migrate": migrate,
+            "check_methods": check_methods,
+        }
+        replica = functools.partial(Replica, text("name", name), factory, **options)
+        opener = methodcaller("object", name, factory, **options, **modes)
         shared = open_object(Source(self, opener, os.urandom(16)), replica, **modes)
         return cast("Shared[_T]", shared)
 

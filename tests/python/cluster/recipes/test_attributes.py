@@ -166,6 +166,8 @@ class Line:
     size = 0
 class Base:
     last = _last = 0
+    is_ready, rates = False, dict()
+    groups, large = dict(a=[1]), [*range(1000)]
 class Orders(Base):
     def __init__(self):
         self.line = Line()
@@ -175,16 +177,14 @@ class Orders(Base):
 
 
 @pytest.mark.parametrize("owner", ["Orders", "Base", "type(self)", "self.__class__"])
-@pytest.mark.parametrize(
-    "change", ["last += 1", "_last += 1", "last = self.last + 1", "last = 1 if self else 2"]
-)
+@pytest.mark.parametrize("change", ["last += 1", "last = self.last + 1", "last = 1 if self else 2"])
 def test_an_assignment_to_a_class_attribute_is_refused(client, release, owner, change):
     app = release(ORDERS.format(f"{owner}.{change}"))
     with pytest.raises(coterie.ConfigError, match="last', which is not stored"):
         client.object("orders", app.Orders).add()
-    assert (app.Orders.last, app.Orders._last) == (0, 0)
+    assert (app.Base.last, "last" in vars(app.Orders)) == (0, False)
     client.object("statistics", app.Orders, check_methods=False).add()
-    assert app.Orders.last + app.Orders._last == 1
+    assert app.Orders.last == 1
 
 
 @pytest.mark.parametrize(
@@ -194,7 +194,8 @@ def test_an_assignment_to_a_class_attribute_is_refused(client, release, owner, c
         "self.last = Orders.last + 1",
         "self.line.size += type(self).last; self.last = 1",
         "Orders._cache = self.last = 1",
-        "if not Orders.last: Orders.table = [1]; Orders.last = 1",
+        "Orders._last += 1; self.last = 1",
+        "if not Orders.is_ready: Orders.rates = {0: 1}; Orders.is_ready = self.last = True",
         "if not hasattr(self, 'table'): type(self).table = [1]; self.last = self.table[0]",
         "Orders.table = getattr(Orders, 'table', None) or [1]; self.last = 1",
     ],
@@ -203,6 +204,28 @@ def test_a_class_attribute_may_be_a_default_a_constant_or_a_cache(client, releas
     orders = client.object("orders", release(ORDERS.format(statement)).Orders)
     orders.add()
     assert orders.last == 1
+
+
+@pytest.mark.parametrize(
+    "statement",
+    ["self.rates[0] = 1", "self.groups['a'].append(2)", "self.groups['a'][0] = 2", "self.large.pop()"],
+)
+def test_a_change_inside_a_class_attribute_is_refused_each_time(client, release, statement):
+    app = release(ORDERS.format(f"self.line.size += 1; {statement}"))
+    orders = client.object("orders", app.Orders)
+    for _ in range(2):
+        with pytest.raises(coterie.ConfigError, match="which is not stored"):
+            orders.add()
+    assert (orders.line.size, app.Base.rates, app.Base.groups) == (0, {}, {"a": [1]})
+
+
+def test_a_table_that_was_built_lazily_may_change(client, release):
+    app = release(
+        ORDERS.format("Orders.table = getattr(Orders, 'table', {}); Orders.table[len(Orders.table)] = 1")
+    )
+    for _ in range(3):
+        client.object("orders", app.Orders).add()
+    assert len(app.Orders.table) >= 3
 
 
 COUNTER = """

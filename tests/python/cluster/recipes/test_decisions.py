@@ -20,6 +20,7 @@ from coterie._cluster.recipes.objects.snapshots import Progress
 from coterie._cluster.recipes.queues.backlog import Layout, Retries
 from coterie._cluster.recipes.rosters import Roster
 from coterie.balance import RoundRobin
+from support.cluster.internals import storing_calls
 
 
 class Total:
@@ -45,7 +46,8 @@ class World:
 
     def __init__(self, *factories: Any) -> None:
         self.now, self.revision, self.keys = 0.0, 0, dict[bytes, Entry]()
-        self.logs = [CallLog("object", Replica("o", each), 10, lambda: self.now) for each in factories]
+        with storing_calls():
+            self.logs = [CallLog("object", Replica("o", each), 10, lambda: self.now) for each in factories]
         self.put(self.logs[0].keys.kind, self.logs[0].replica.codec.kind_name().encode())
         for log in self.logs:
             log.open()

@@ -34,7 +34,6 @@ from support.cluster.internals import (
     fingerprint_of,
     kill,
     loads,
-    state_digest,
 )
 from support.cluster.quota import fill_store, make_room
 from support.programs import output_of, read_program
@@ -66,6 +65,11 @@ def release(*changes: tuple[str, str], **names: Any) -> Any:
     scope = {"__name__": "bank", **names}
     exec(compile(source, "<string>", "exec", dont_inherit=True), scope)
     return scope["Account"]
+
+
+def open_in_earlier_release(client: Client, *arguments: Any, **options: Any) -> Any:
+    with internals.storing_calls():
+        return client.object(*arguments, **options)
 
 
 @pytest.fixture
@@ -155,7 +159,7 @@ def test_the_fingerprint_covers_code_and_constants_inside_other_values(definitio
 
 
 def test_the_fingerprint_covers_the_classes_of_initial_attributes() -> None:
-    old, new = release()(), release(NEW_FEE)()
+    old, new = release(), release(NEW_FEE)
     assert fingerprint_of(Marker, [old]) != fingerprint_of(Marker, [new])
 
 
@@ -265,9 +269,9 @@ def test_while_two_releases_run_a_killed_process_leaves_no_calls(connect: Connec
     assert new.withdraw(8) == 790
 
 
-def test_an_object_is_stored_soon_after_a_change(connect: Connect) -> None:
+def test_a_log_of_calls_is_stored_soon_after_a_change(connect: Connect) -> None:
     client = connect()
-    client.object("account", release()).withdraw(100)
+    open_in_earlier_release(client, "account", release()).withdraw(100)
     eventually(lambda: json.loads(client.kv["coterie/object/account/log/snapshot"])["commands"] == 1)
     kill(client)
     assert connect().object("account", release(NEW_FEE)).balance == 900
@@ -279,7 +283,7 @@ def test_closing_waits_for_a_snapshot_that_takes_long(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with connect() as client:
-        client.object("account", release()).withdraw(100)
+        open_in_earlier_release(client, "account", release()).withdraw(100)
         internals.slow_down_snapshots(monkeypatch, 0.6)
         internals.set_closing_timeouts(monkeypatch, flush=0.3, silence=30)
     assert connect().object("account", release(NEW_FEE)).balance == 900
@@ -290,7 +294,7 @@ def test_closing_says_that_it_has_given_up_a_snapshot(
     connect: Connect, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     internals.set_closing_timeouts(monkeypatch, flush=0, silence=0)
-    account = (client := connect()).object("account", release())
+    account = open_in_earlier_release(client := connect(), "account", release())
     account.withdraw(100)
     with LocalCopy(account).block_snapshots():  # as if the cluster did not answer
         client.close()
@@ -307,7 +311,7 @@ def test_a_snapshot_is_finished_although_its_event_loop_ends() -> None:
             await asyncio.Event().wait()
 
         client, began = coterie.aio.connect(url, timeout=30), asyncio.Event()
-        await (await client.object("account", release())).withdraw(100)
+        await (await client.object("account", list, version=1)).append(100)
         client.kv.put = put
         await began.wait()
 
@@ -318,15 +322,15 @@ def test_a_snapshot_is_finished_although_its_event_loop_ends() -> None:
 
 @pytest.mark.slow
 def test_an_object_is_stored_when_its_program_ends_without_closing(tmp_path: Path) -> None:
-    program = f"""{ACCOUNT}
+    program = f"""
 import coterie
 {internals.LATE_AND_SLOW_SNAPSHOTS}
 member = coterie.Member("a", listen="127.0.0.1:0", data_dir={str(tmp_path)!r}, timeout=30)
-member.object("account", Account).withdraw(100)
+member.object("account", list, version=1).append(100)
 """
     output_of("-c", program)
     with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path, timeout=30) as member:
-        assert member.object("account", release(NEW_FEE)).balance == 900
+        assert json.loads(member.kv["coterie/object/account/log/snapshot"])["commands"] == 1
 
 
 @pytest.mark.usefixtures("no_timer", "impatient")
@@ -335,7 +339,7 @@ def test_calls_that_outlive_their_code_stop_the_new_code_until_somebody_decides(
     connect: Connect, remedy: str
 ) -> None:
     client = connect()
-    client.object("account", release()).withdraw(100)
+    open_in_earlier_release(client, "account", release()).withdraw(100)
     kill(client)
     with pytest.raises(coterie.StoppedError, match=r"is intact.*other code.*replay=True"):
         connect().object("account", release(NEW_FEE))
@@ -540,9 +544,10 @@ def test_replay_is_neither_advised_nor_done_across_a_migration(
             "account", release(), version=version, migrate=migrate if version else None, **options
         )
 
-    with opened(connect(), 0) as account:
-        account.withdraw(0)
-    account = opened(client := connect(), versions[0])
+    with internals.storing_calls():
+        with opened(connect(), 0) as account:
+            account.withdraw(0)
+        account = opened(client := connect(), versions[0])
     LocalCopy(account).drop_snapshots()  # it is killed before it stores anything
     balance = account.withdraw(100)
     kill(client)
@@ -969,20 +974,42 @@ def test_earlier_releases_can_unpickle_values_with_the_names_of_their_fields(
     assert pickle.loads(dumps(value, list)) == value
 
 
-@pytest.mark.parametrize("error", [MemoryError, RuntimeError])
-def test_an_exception_that_only_one_copy_raises_is_not_stored(
-    connect: Connect, error: type[Exception], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    internals.wait_long_for_other_copies(monkeypatch)
-    check = "        self.balance -=", "        if amount in broken: raise error\n        self.balance -="
-    sound = connect().object("account", release(check, broken=[], error=error))
-    faulty = connect().object("account", release(check, broken=[100], error=error))
-    assert LocalCopy(sound).code_tag() == LocalCopy(faulty).code_tag()
-    sound.withdraw(100)
-    eventually(lambda: LocalCopy(faulty).applied_calls() == 1)
-    faulty.withdraw(1)
-    faulty.close()
-    assert sound.withdraw(0) == connect().object("account", release(NEW_FEE)).balance == 899
+@pytest.mark.usefixtures("no_timer", "impatient")
+def test_a_stored_call_that_fails_only_here_is_not_skipped(connect: Connect) -> None:
+    check = (
+        "        self.balance -=",
+        "        if amount in broken: raise MemoryError\n        self.balance -=",
+    )
+    open_in_earlier_release(client := connect(), "account", release(check, broken=[])).withdraw(100)
+    kill(client)
+    with pytest.raises(coterie.StoppedError, match="perhaps only in this process"):
+        connect().object("account", release(check, broken=[100]))
+
+
+@pytest.mark.usefixtures("no_timer")
+def test_the_first_change_continues_from_stored_calls_and_deletes_them(connect: Connect) -> None:
+    open_in_earlier_release(client := connect(), "account", release()).withdraw(100)
+    kill(client)
+    reader, writer = (
+        connect().object("account", release()),
+        (client := connect()).object("account", release()),
+    )
+    assert (writer.withdraw(1), reader.balance, reader.withdraw(1)) == (899, 899, 898)
+    assert connect().object("account", release(NEW_FEE)).withdraw(1) == 895
+    values = b"".join(entry.value for entry in client.kv.range("coterie/object/account/"))
+    assert b"withdraw" not in values
+
+
+@pytest.mark.usefixtures("no_timer")
+def test_stored_calls_whose_result_cannot_be_pickled_still_open_for_reading(connect: Connect) -> None:
+    kind = release(("return self.balance", "self.history = [self.balance, lambda: 0]"))
+    open_in_earlier_release(client := connect(), "account", kind).withdraw(100)
+    kill(client)
+    account = connect().object("account", kind)
+    assert (account.balance, account.history[0]) == (900, 900)
+    with pytest.raises(coterie.ConfigError, match="cannot be stored"):
+        account.withdraw(1)
+    assert open_in_earlier_release(connect(), "account", kind).balance == 900
 
 
 def test_a_value_that_one_process_cannot_unpickle_fails_alone(
@@ -1074,64 +1101,18 @@ def test_the_right_to_read_is_enough_to_open_a_new_or_an_old_object(tmp_path: Pa
                 early.withdraw(1)
 
 
-def test_states_with_cycles_have_digests_that_tell_them_apart() -> None:
-    def ring(last: str) -> Any:
-        first: dict[str, Any] = {"name": "ann", "tags": {"a", ("b", 1)}, "span": range(3)}
-        first["next"] = [{"name": last, "next": first}, (1, "ann")]
-        return first
-
-    same = [
-        ring("ann"),
-        ring("".join("ann")),
-        copy.deepcopy(ring("ann")),
-        pickle.loads(pickle.dumps(ring("ann"))),
-    ]
-    [digest] = {state_digest(each, "") for each in same}
-    assert digest not in ("", state_digest(ring("bob"), ""))
-
-
-def test_copies_with_cycles_are_compared(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
-    internals.snapshot_every(monkeypatch, 1)
-    changes = ("= 1000", "= 1000; self.me = self"), ("+ FEE", "+ luck[0]")
-    one, other = (connect().object("account", release(*changes, luck=[luck])) for luck in (0, 1))
-    one.withdraw(1)
-    eventually(LocalCopy(other).is_troubled)
-    with pytest.raises(coterie.StoppedError, match="differs between processes"):
-        other.balance  # noqa: B018 - it raises
-
-
 SHOP = read_program(__file__, "account_with_reads.py")
 
 
-@pytest.mark.usefixtures("no_timer")
-@pytest.mark.parametrize("size", [0, 100_000], ids=["checked", "too large to check"])
 @pytest.mark.parametrize("reader", [0, 1], ids=["the writer", "another process"])
-def test_a_read_that_changes_its_copy_stops_no_process(
-    connect: Connect,
-    monkeypatch: pytest.MonkeyPatch,
-    caplog: pytest.LogCaptureFixture,
-    reader: int,
-    size: int,
-) -> None:
-    internals.snapshot_every(monkeypatch, 2, at_any_size=True)
-    shops = [connect().object("shop", release((ACCOUNT, SHOP), size=size), linearizable=True) for _ in "ab"]
+def test_what_a_read_changes_in_its_copy_is_never_stored(connect: Connect, reader: int) -> None:
+    shops = [connect().object("shop", release((ACCOUNT, SHOP))) for _ in "ab"]
     shops[0].place("ann")
-    assert shops[reader].spent("nobody") == 0
-    for shop in (*shops, *shops, *shops):
+    assert shops[reader].spent("stranger") == 0
+    assert "[]" in repr(shops[reader])
+    for shop in shops:
         shop.place("ann")
-    assert shops[0].orders == shops[1].orders
-    assert shops[1].spent("ann") == 7
-    assert ("spent" if reader else "another process") in caplog.text
-
-
-def test_printing_an_object_counts_as_a_read(connect: Connect) -> None:
-    one, other = (connect().object("shop", release((ACCOUNT, SHOP), size=0), linearizable=True) for _ in "ab")
-    one.place("ann")
-    assert "[]" in repr(other)
-    one.place("ann")
-    one.close()
-    other.place("ann")
-    assert other.spent("ann") == 3
+    assert shops[0].orders == shops[1].orders == {"ann": [1, 1, 1]}
 
 
 @pytest.mark.slow

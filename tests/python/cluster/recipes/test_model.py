@@ -26,6 +26,7 @@ from coterie._cluster.recipes.objects import definitions, histories
 from coterie._cluster.recipes.queues.choosers_async import MemberChooser
 from coterie._cluster.recipes.queues.queues_async import WorkQueue
 from coterie._cluster.recipes.queues.watches_async import QueueWatch
+from support.cluster.internals import storing_calls
 from support.cluster.quota import fill_store, make_room
 
 pytestmark = pytest.mark.ci
@@ -357,7 +358,7 @@ def test_the_model_finds_calls_that_are_replayed_with_other_code(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(definitions, "fingerprint_of", lambda *_: "")
-    with pytest.raises(AssertionError, match="the effect of a call has changed"):
+    with storing_calls(), pytest.raises(AssertionError, match="the effect of a call has changed"):
         asyncio.run(Run(0, tmp_path).run())
 
 

@@ -217,23 +217,21 @@ def test_a_copy_of_a_shared_object_is_a_plain_one(connect: Connect) -> None:
 
 
 @pytest.mark.parametrize("kind", [SystemExit, KeyboardInterrupt, asyncio.CancelledError, GeneratorExit])
-def test_an_object_stays_usable_after_any_exception_of_a_method(
-    connect: Connect, kind: type[BaseException]
-) -> None:
+def test_an_interrupted_method_changes_nothing(connect: Connect, kind: type[BaseException]) -> None:
     walker, other = connect().object("walker", Walker), connect().object("walker", Walker)
     with pytest.raises(kind):
         walker.stumble(kind)
     assert other.forward(1) is other
     late = connect().object("walker", Walker)
     late.forward(1)
-    eventually(lambda: walker.place == other.place == late.place == 3)
+    eventually(lambda: walker.place == other.place == late.place == 2)
 
 
 @pytest.mark.slow
 def test_ctrl_c_does_not_leave_a_change_half_done() -> None:
     program = read_program(__file__, "interrupt_change.py")
     done = run_python("-c", program)
-    assert (done.stdout, done.stderr) == ("1 1\n2 2\n3 3\n", "")
+    assert (done.stdout, done.stderr) == ("0 0\n" * 3, "")
 
 
 def test_a_stored_value_is_a_copy(connect: Connect) -> None:
@@ -461,22 +459,6 @@ def test_many_threads_of_several_clients_change_an_object_at_once(
     expected = Counter(dict.fromkeys(range(12), 50))
     for each in (*counts, connect().object("counts", Counter)):
         eventually(lambda each=each: bool(each == expected))  # type: ignore[misc]
-
-
-def test_a_nondeterministic_method_is_found_and_named(
-    connect: Connect, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(histories, "COMMANDS_MIN", 8)
-    bank, other = connect().object("bank", Bank, check_methods=False), connect().object("bank", Bank)
-
-    def use() -> None:
-        end = time.monotonic() + 20
-        while time.monotonic() < end:
-            bank.lucky()
-            other.total()
-
-    with pytest.raises(coterie.StoppedError, match=r"differs between processes.*: lucky;"):
-        use()
 
 
 def test_an_object_follows_after_its_history_was_discarded(connect: Connect) -> None:

@@ -33,7 +33,7 @@ def add_attributes(state: object, fresh: object, names: list[str]) -> None:
     replacements = {
         id(part): stored[name] for name, part in initial.items() if name in stored and _is_mutable(part)
     }
-    values = {name: initial[name] for name in names}
+    values = {name: initial[name] for name in names if name in initial}
     with contextlib.suppress(Exception):  # a value that `__getstate__` leaves out need not be picklable
         values = grafted(values, replacements | {id(fresh): state})
     for name, value in values.items():
@@ -41,17 +41,6 @@ def add_attributes(state: object, fresh: object, names: list[str]) -> None:
             object.__setattr__(state, "__pydantic_private__", private_attributes(state) | {name: value})
         else:
             object.__setattr__(state, name, value)
-
-
-def class_containers(state: object) -> dict[str, list[object] | dict[object, object] | set[object]]:
-    """Return the public lists, dicts and sets that an object has only through its class."""
-    members = {name: value for base in reversed(type(state).__mro__) for name, value in vars(base).items()}
-    own = attributes_of(state)
-    return {
-        name: value
-        for name, value in members.items()
-        if type(value) in (list, dict, set) and not name.startswith("_") and name not in own
-    }
 
 
 def _is_mutable(value: object) -> bool:

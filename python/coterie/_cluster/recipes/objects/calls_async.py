@@ -31,9 +31,6 @@ from coterie.exceptions import (
     _LockUnansweredError,
 )
 
-# Seconds by which this process delays its snapshot when it applies another process's call and gets an
-# exception. The call may have succeeded in the calling process, so that process should store the snapshot.
-_DOUBT = 0.5
 # A read lists a log of up to this many keys, which takes less time than a second request.
 _LISTED_MAX = 32
 
@@ -141,12 +138,11 @@ class ObjectFollower(ObjectCopy, Follower):
     # Sending calls
 
     async def change(self, shared: object, method: str, args: Arguments, named: Keywords) -> object:
-        """Have all processes call a method, and return its result in this process."""
+        """Call a method that may change the object, and return its result once the change is stored."""
         check_not_applying()
         self._check_running()
         self.keep()
-        self.replica.check_change(method)
-        command = self.replica.calls.encode(method, args, named)
+        command = self.replica.encode(method, args, named)
         reply: Reply[Answer] = Reply()
         with self.changed:
             is_first = self.log.outbox.submit(method, command, reply.give)
@@ -154,7 +150,7 @@ class ObjectFollower(ObjectCopy, Follower):
         # sent in the background, so that this caller is not stuck sending other callers' calls forever.
         if is_first:
             try:
-                await self._send()
+                await self._send_first()
             finally:
                 if self._goes_on_sending():
                     spawn(self._send_rest)
@@ -174,6 +170,9 @@ class ObjectFollower(ObjectCopy, Follower):
             raise outcome.error
         return shared if outcome.value is WHOLE else outcome.value
 
+    async def _send_first(self) -> None:
+        await self._send()
+
     async def _send_rest(self) -> None:
         while self._goes_on_sending():
             await self._send()
@@ -184,6 +183,10 @@ class ObjectFollower(ObjectCopy, Follower):
         try:
             # Check before sending. If the local copy has just stopped, this batch's callers would never get a reply.
             self._check_running()
+            if not self.log.position.announced:
+                # Store the initial state in the cluster, so that it stays the same even if the factory changes later.
+                await self._store()
+            await self._check_migrations()
             revision = await self._append(key, value)
         except CoterieError as error:
             with self.changed:
@@ -192,17 +195,17 @@ class ObjectFollower(ObjectCopy, Follower):
         else:
             self._take_sent(key, value, revision)
 
-    async def _append(self, key: bytes, value: bytes) -> int:
-        """Add calls to the log, and return their revision."""
-        end = time.monotonic() + self.timeout
-        if not self.log.position.announced:
-            # Store the initial state in the cluster, so that it stays the same even if the factory changes later.
-            await self._store()
+    async def _check_migrations(self) -> None:
+        """Raise `StoppedError` if a change by this process would undo a stored migration."""
         versions = self.replica.migration.skipped_migrations()
         if versions and await self._migrations(versions, keys_only=True):
             raise StoppedError(
                 f"{self.replica.name!r} was migrated after this process had opened it, and is unchanged: open it again"
             )
+
+    async def _append(self, key: bytes, value: bytes) -> int:
+        """Add a key to the log, and return its revision."""
+        end = time.monotonic() + self.timeout
         while True:
             append = self._put_calls if self.log.outbox.may_write() else self._take_over
             if revision := await append(key, value):
@@ -319,7 +322,6 @@ class ObjectFollower(ObjectCopy, Follower):
     async def _save_changes(self) -> None:
         with self._progress.saving():
             async with self._flushing:
-                await self.wait_until(lambda: not self.log.snapshots.is_in_doubt(), _DOUBT)
                 await self.wait_until(lambda: not self.log.needs_read, self.timeout)
                 if self.log.snapshots.has_unsaved_calls():
                     await self._store()
@@ -342,6 +344,9 @@ class ObjectFollower(ObjectCopy, Follower):
                 if not await self._announce(saved):
                     await self.kv.delete(prefix=self._object_prefix + snapshot.folder)
                     return
+        await self._clean_up(snapshot)
+
+    async def _clean_up(self, snapshot: Snapshot) -> None:
         # Delete old calls in the foreground the first time, or a short-lived process could exit before deleting any.
         if self._has_deleted:
             try_spawn(self._delete_before, snapshot)  # if this fails at exit, the next snapshot deletes them

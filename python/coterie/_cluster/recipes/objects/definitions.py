@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import array
+import functools
 import inspect
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
+from coterie._cluster.recipes.counters import Tally
 from coterie._cluster.recipes.objects.attributes import (
     add_attributes,
     attributes_of,
@@ -20,9 +24,15 @@ from coterie._cluster.recipes.objects.methods import (
     is_method,
     pop_least,
 )
+from coterie._cluster.recipes.objects.records import STATE
 from coterie._cluster.recipes.pickling.copies import IMMUTABLE
-from coterie._cluster.recipes.pickling.pickles import state_digest
+from coterie._cluster.recipes.pickling.pickles import digest_of
 from coterie.exceptions import ConfigError, StoppedError
+
+# The classes whose calls are stored. Their methods have the same effect in all processes, and in all releases.
+_BUILT_IN: Final = frozenset(
+    {Counter, OrderedDict, Tally, array.array, bytearray, defaultdict, deque, dict, list, set}
+)
 
 
 class Definition:
@@ -30,18 +40,35 @@ class Definition:
 
     def __init__(self, name: str, factory: Callable[[], Any], initial: object, version: int) -> None:
         self.name = name
-        self._factory = factory
+        self.factory = factory
         self.version = version
         self.kind: type = type(initial)
         if self.kind in (*IMMUTABLE, tuple, frozenset):
             raise ConfigError(
                 f"{name!r} would be of the type {self.kind.__name__}, which cannot change: share a dict or a class of your own"
             )
-        #: Identifies the version and the code that this process runs. It is stored with each call and snapshot.
-        self.tag = f"{self.version}.{fingerprint_of(self.kind, plain_attributes(initial).values())}"
-        self.is_built_in = self.tag.endswith(".")
-        #: False for a built-in class without a version, which behaves the same in all releases of a program.
-        self.has_code = self.tag != "0."
+        #: Whether only the caller runs a method, and stores the new state. Otherwise the call is stored.
+        self.stores_state = self.kind not in _BUILT_IN
+        #: The tag of such a state.
+        self.state_tag = f"{self.version}.{STATE}"
+        self._attributes = [*attributes_of(initial)]
+        self._private_attributes = [*private_attributes(initial)]
+        self._attribute_kinds = [*map(type, plain_attributes(initial).values())]
+
+    @functools.cached_property
+    def tag(self) -> str:
+        """Identifies the version and the code that this process runs. It is stored with each call and its snapshots."""
+        return f"{self.version}.{fingerprint_of(self.kind, self._attribute_kinds)}"
+
+    @property
+    def is_built_in(self) -> bool:
+        """Whether the class has none of the program's code."""
+        return self.tag.endswith(".")
+
+    @property
+    def has_code(self) -> bool:
+        """False for a built-in class without a version, which behaves the same in all releases of a program."""
+        return self.tag != "0."
 
     def is_foreign(self, tag: str) -> bool:
         """Return whether a call or snapshot with this tag came from different code.
@@ -65,12 +92,11 @@ class Definition:
                 f"{self.name!r} would be a {type(state).__name__}, and not a {self.kind.__name__}"
             )
         stored = attributes_of(state)
-        fresh = self._factory()
-        initial = attributes_of(fresh)
+        initial = self._attributes
         added = [name for name in initial if name not in stored and name not in declared]
-        removed = sorted(declared - initial.keys())
+        removed = sorted(declared - {*initial})
         # The unpickler fills in a pydantic model's new private attributes, so `added` does not include them.
-        private = private_attributes(fresh) if private_attributes(state).keys() & removed else {}
+        private = self._private_attributes if private_attributes(state).keys() & removed else []
         new = added or [name for name in private if name not in declared]
         kind: type = self.kind
         leftovers = [name for name in removed if name in stored]
@@ -82,9 +108,10 @@ class Definition:
             raise StoppedError(
                 f"{self.name!r} is stored with the attributes {removed}, and this {self.kind.__name__} has {instead} instead: open it with version={max(version + 1, self.version)} and a migrate function"
             )
-        add_attributes(state, fresh, added)
-        return set(initial) if is_migrated else declared | initial.keys()
+        if added:
+            add_attributes(state, self.factory(), added)
+        return set(initial) if is_migrated else declared | {*initial}
 
     def digest(self, state: object) -> str:
-        """Return a digest that is the same for equal states in all processes."""
-        return state_digest(state, self.kind.__module__)
+        """Return a digest that is the same for equal states in all processes; "" for a state that contains itself."""
+        return digest_of(state, self.kind.__module__)

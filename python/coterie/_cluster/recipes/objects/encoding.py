@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import operator
-import zlib
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -48,23 +47,26 @@ class Codec:
         #: Whether the state may contain values that this process cannot read.
         self.is_partial = False
 
-    def kind_name(self) -> str:
+    def kind_name(self, *, has_state: bool = False) -> str:
         """Return the settings on which all processes must agree: the codec and, for built-in classes, the class."""
         # The name of a user's class is left out, so it need not be the same in all programs.
         is_own = self.kind.__module__ not in ("builtins", "collections")
-        return f"{'object' if is_own else self.kind.__name__} with codec={self.name!r}"
+        name = f"{'object' if is_own else self.kind.__name__} with codec={self.name!r}"
+        # Earlier releases cannot read a stored state. They stop at another name, and show it in their error.
+        return f"{name} that needs Coterie 0.11 or later" if has_state else name
 
-    def saved(self, state: object) -> bytes:
+    def saved(self, state: object, *, for_patches: bool = False) -> bytes:
         """Return a state as bytes."""
+        dumps = pickles.dumps_state if for_patches and self.name == "pickle" else self.dumps
         try:
-            return self.dumps(state, self.kind)
+            return dumps(state, self.kind)
         except Exception as error:
             raise ConfigError(
                 f"a {self.kind.__name__} cannot be shared, because it cannot be stored: {error}"
             ) from error
 
     def checked(self, data: bytes) -> object:
-        """Verify the result of `saved` by loading it, because an unreadable snapshot must not replace the calls."""
+        """Load the result of `saved`. An unreadable state must not be stored."""
         try:
             return self.loads(data, self.kind)
         except Exception as error:
@@ -89,11 +91,6 @@ class Codec:
                 raise
             self.is_partial = True
             return value
-
-    def shapes_checksum(self, data: bytes) -> str:
-        """Return the value of `Snapshot.shapes` for a saved state."""
-        shapes = self.name == "pickle" and pickles.shapes_in(data)
-        return f"{zlib.crc32(shapes):x}" if shapes else ""
 
 
 class CallCodec:

@@ -1,5 +1,8 @@
 """Fingerprints of classes: two processes with the same fingerprint run the same code for each method.
 
+Earlier releases stored the calls of all classes, each with the fingerprint of its caller. A process repeats such a
+call only if it has the same fingerprint, so the results of this module must never change.
+
 A fingerprint differs between versions of Python, and covers:
 
 - the class, its bases, and the classes of its initial attributes;
@@ -9,8 +12,7 @@ A fingerprint differs between versions of Python, and covers:
 A list, set or dict counts as a constant if its name is uppercase or it is a public class attribute, unless the covered
 functions modify it. For any other mutable value, the fingerprint covers the whole modules of those functions instead.
 
-The docstring of `Client.object` lists what is not covered. A function's annotations are all ignored if one of
-them needs `TYPE_CHECKING`. A module's file is not covered if it is replaced while the process runs.
+It does not cover installed libraries, files, environment variables, or what is looked up by a computed name.
 """
 
 from __future__ import annotations
@@ -41,15 +43,15 @@ _CONSTANTS = (*_SCALARS, tuple, frozenset, slice, range, re.Pattern)
 _WRAPPED = ("fget", "fset", "func", "__func__", "__wrapped__")
 
 
-def fingerprint_of(kind: type, parts: Iterable[object] = ()) -> str:
+def fingerprint_of(kind: type, attribute_kinds: Iterable[type] = ()) -> str:
     """Return a digest of a class's methods and of the program's functions, classes and constants that they use.
 
     The digest leaves out comments, line numbers, the names of modules and files, and the code of installed libraries.
-    `parts` are the initial attributes, and their classes count as used. The contents of a mutable value differ between
+    The classes of the initial attributes count as used. The contents of a mutable value differ between
     processes, so the digest covers the modules that may have initialized the value instead.
     """
     reader = _Reader(kind.__module__, set())
-    kinds = [kind, *map(type, parts)]
+    kinds = [kind, *attribute_kinds]
     if not reader.is_own(kind.__module__):
         return ""
     description = reader.describe_classes(kinds)

@@ -1,6 +1,7 @@
 """One process's view of a shared object's call log. It uses no I/O or threads; the `calls` module does the waiting.
 
-Each process has a copy of the object, and applies the same calls in the same order.
+Each process has a copy of a built-in container or a counter, and applies the same calls in the same order. Earlier
+releases stored the calls of other classes in the same way; see `states`.
 
 Calls that change the object are stored as keys below `log/`, with names that their callers choose. The revisions of
 these keys order the calls. A process that makes many calls at once puts them into one key. From time to time a caller
@@ -8,25 +9,21 @@ saves a snapshot: it writes the state in parts, then writes the header `log/snap
 state already includes. So a process that opens the object needs only one consistent read of `log/`, and nothing depends
 on how long the store keeps its history.
 
-A deployment must not change the effect of a call, so a call is applied only by the same code that made it:
+A deployment must not change the effect of a call:
 
-- Calls and snapshots carry a tag that identifies their code. A process that meets a call which it cannot apply is
-  *behind*: it holds back the later calls until a snapshot includes that call. A log key with an empty value requests
-  such a snapshot.
-- The key `writer` holds the tag of the code that may add calls. To take over, a process with different code first
-  empties that key, which stops all callers. It then waits until its copy is current, and writes its own tag together
-  with its call. So all calls since the latest snapshot have the same tag, and the log never contains a call that its
-  own caller cannot apply.
+- Calls and snapshots carry a tag that identifies their version and code. A process that meets a call which it cannot
+  apply is *behind*: it holds back the later calls until a snapshot includes that call. A log key with an empty value
+  requests such a snapshot. For a minute afterward, each call stores one before it returns.
+- The key `writer` holds the tag that may add calls. To take over, a process with another tag first empties that key,
+  which stops all callers. It then waits until its copy is current, and writes its own tag together with its call. So
+  all calls since the latest snapshot have the same tag, and the log never contains a call that its own caller cannot
+  apply.
 - The methods of a built-in class are the same in all versions. So a later version applies an earlier version's calls to
   the stored state, and migrates the result. The earlier version keeps working until the later version makes its first
   call.
 - Until then, the result of a migration is stored below `migration/`, for releases that no longer have that migration.
-- An object whose class has the program's own code is saved soon after a change, and when it is closed. While different
-  code is also in use, it is saved before each call returns. So calls outlive the code that made them only if all
-  processes running that code are killed right after a change.
-- Equality depends on the fields of a class, which the tag may not cover. So a call that may compare its arguments is
-  applied only by processes whose classes have the same fields as the caller's. Such a call triggers snapshots just like
-  a call to the program's own code.
+- Equality depends on the fields of a class. So a call that may compare its arguments is applied only by processes whose
+  classes have the same fields as the caller's. The object is saved soon after such a call, and when it is closed.
 - Releases of Coterie without `version` store no tags, so any process runs their calls with its own code. They record
   neither deleted attributes nor the names of fields and enum members.
 """
@@ -73,6 +70,8 @@ class CallLog:
         self.reads = ReadCache(replica, self.position)
         #: Whether the log has to be read again, to get the parts of a snapshot.
         self.needs_read = False
+        #: Whether the program reads this copy without bringing it up to date first.
+        self.has_local_readers = False
         # False during the initial load, when the calls that precede a migration may still be missing.
         self._is_open = False
         # The calls that the latest snapshot does not contain.
@@ -94,6 +93,9 @@ class CallLog:
         self._is_open = True
         self.replica.migrate()
 
+    def load(self) -> None:
+        """Give the replica all changes that have arrived. Calls are applied on arrival, so it has them."""
+
     def stop(self, failure: CoterieError) -> None:
         """Note that the copy no longer follows the log, and fail the calls that are in flight."""
         self.position.is_stopped = True
@@ -105,6 +107,18 @@ class CallLog:
     def deletion(self) -> StoppedError:
         """Return the error for an object that was deleted."""
         return StoppedError(f"{self.replica.name!r} was deleted; open it again to create a new object")
+
+    def damage(self) -> StoppedError:
+        """Return the error for an object that lacks some of its keys."""
+        return StoppedError(
+            f"keys of the stored state of {self.replica.name!r} were deleted: restore a backup, or delete it"
+        )
+
+    def cannot_follow(self, reason: str, remedy: str) -> StoppedError:
+        """Return the error for an object that other code has changed."""
+        return StoppedError(
+            f"{self.replica.name!r} is intact, but this process cannot follow it: {reason}. {remedy}"
+        )
 
     def fail_batch(self, key: bytes, error: CoterieError) -> None:
         """Note that the request with a batch has failed."""
@@ -135,10 +149,8 @@ class CallLog:
         """Raise `StoppedError` if the copy is behind, and the time for a snapshot has passed."""
         behind = self.position.behind
         if behind and (has_waited or self._clock() > behind.since + self.patience()):
-            raise StoppedError(
-                f"{self.replica.name!r} is intact, but this process cannot follow it: {behind.reason}, and no process has stored a snapshot "
-                f"that it can use. {behind.remedy}"
-            )
+            reason = f"{behind.reason}, and no process has stored a snapshot that it can use"
+            raise self.cannot_follow(reason, behind.remedy)
 
     def known_keys(self) -> int:
         """Return the number of keys that the log has if this copy is current, and replaced calls are deleted."""
@@ -176,24 +188,14 @@ class CallLog:
 
     def take_entries(self, entries: Entries, parts: Sequence[Entry]) -> bool:
         """Load the log's keys and the parts of `needed_snapshot`. Return False if they have to be read again."""
-        # The key `kind` is deleted only when the whole object is deleted.
-        by_key = {entry.key: entry for entry in entries}
-        kind = by_key.get(self.keys.kind)
-        if self.position.created and (kind is None or kind.create_revision != self.position.created):
-            raise self.deletion()
         # Check the kind first, because nothing else may be read if this is a different kind of object.
-        if kind is not None:
-            self._take_entry(kind)
+        self._take_kind(entries)
         if (snapshot := self.needed_snapshot(entries)) is not None:
-            # The parts were read after the header, and the writer of a later snapshot may have deleted them.
-            if len(parts) < snapshot.parts:
-                if self._incomplete == snapshot:
-                    raise StoppedError(
-                        f"keys of the stored state of {self.replica.name!r} were deleted: restore a backup, or delete it"
-                    )
-                self._incomplete = snapshot
+            if not self._has_all_parts(snapshot, parts):
                 return False
-            self.position.announced = by_key[self.keys.header].mod_revision
+            self.position.announced = next(
+                each.mod_revision for each in entries if each.key == self.keys.header
+            )
             self.position.stored = snapshot.commands
             self._restore(snapshot, b"".join(part.value for part in parts))
         self.needs_read = False
@@ -203,6 +205,23 @@ class CallLog:
                 self._take_entry(entry)
         self._advance(entries.revision)
         return not self.needs_read
+
+    def _take_kind(self, entries: Entries) -> None:
+        # The key `kind` is deleted only when the whole object is deleted.
+        kind = next((entry for entry in entries if entry.key == self.keys.kind), None)
+        if self.position.created and (kind is None or kind.create_revision != self.position.created):
+            raise self.deletion()
+        if kind is not None:
+            self._take_entry(kind)
+
+    def _has_all_parts(self, snapshot: Snapshot, parts: Sequence[Entry]) -> bool:
+        # The parts were read after the header, and the writer of a later snapshot may have deleted them.
+        if len(parts) >= snapshot.parts:
+            return True
+        if self._incomplete == snapshot:
+            raise self.damage()
+        self._incomplete = snapshot
+        return False
 
     def take_events(self, events: list[Event]) -> None:
         """Apply the next changes to the log's keys."""
@@ -252,7 +271,7 @@ class CallLog:
         commands = self.replica.history.commands
         tag = tag_of(key.decode(errors="replace"))
         try:
-            outcomes = self.replica.apply(revision, batch, is_ours=key in self.outbox.callers, tag=tag)
+            outcomes = self.replica.apply(batch, is_ours=key in self.outbox.callers, tag=tag)
         except CannotFollowError as error:
             # Save the state as it was before this batch. The batch's sender may be waiting for that snapshot.
             if commands == self.replica.history.commands and self.snapshots.has_unsaved_comparisons():
@@ -265,7 +284,7 @@ class CallLog:
         has_local_error = any(isinstance(each.error, LOCAL_ERRORS) for each in outcomes)
         is_urgent = has_local_error or self.snapshots.is_mixed()
         # Usually only one process writes a periodic snapshot: the one whose call completes the snapshot interval.
-        is_due = self.replica.history.is_at_snapshot() and not self.snapshots.is_in_doubt()
+        is_due = self.replica.history.is_at_snapshot
         saved = self.snapshots.snapshot_at(revision) if is_urgent or is_due else None
         for caller, outcome in zip(callers, outcomes, strict=True):
             self._effects.answers.append(Answer(caller, outcome, saved))

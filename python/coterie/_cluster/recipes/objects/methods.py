@@ -63,16 +63,15 @@ _READS = {
 def reads(method: _F) -> _F:
     """Mark a method of a shared object's class as read-only. See `Client.object`.
 
-    Such a method runs only in the calling process, and is not stored, so it may use the time or random numbers. Its
-    result is read-only. All other methods count as changes.
+    Such a method runs on the local copy, which is much faster for a large object, and can be used with
+    ``linearizable=False``. All other methods count as changes. The parts of its result that the object holds are
+    read-only.
 
     Notes
     -----
-    The method may fill a cache, such as a `defaultdict` or a `cached_property`, if no result depends on that. Copies
-    that differ after such a read load the stored state and log a warning, instead of stopping. Coterie checks whether
-    a read has changed the object only up to a size of 2 kB. For a larger object, it assumes that every read has.
-
-    The cache is stored like any other attribute, and so outlives a deployment, unless ``__getstate__`` leaves it out.
+    The method may fill a cache, such as a `defaultdict` or a `cached_property`, if no result depends on that. What it
+    changes is never stored. It may do so on a read-only value too, as a property may; a pydantic model must keep
+    such a cache in a private attribute.
 
     Examples
     --------

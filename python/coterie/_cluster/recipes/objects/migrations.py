@@ -87,6 +87,7 @@ class Migration:
         """Note that this version has made its first call."""
         self.is_of_earlier_version = False
         self._unmigrated = None
+        self._needs_migration = False
 
     # Snapshots
 

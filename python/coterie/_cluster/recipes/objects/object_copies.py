@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 import weakref
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, ClassVar
 
 from coterie._base.interrupts import Uninterrupted
 from coterie._cluster.client.values import Entries, Entry, Event
@@ -22,13 +22,14 @@ from coterie.exceptions import CoterieError
 class ObjectCopy(LocalCopy):
     """The base class of `ObjectFollower` in both clients. It guards a `CallLog` with the copy's lock."""
 
+    _log_type: ClassVar[type[CallLog]] = CallLog
     # Performs the pending actions that the log has recorded in its `Effects`.
     _act: Callable[[], None]
     # Raises only if the copy has stopped, whereas `check` also raises if it has been behind for too long.
     _check_running = LocalCopy.check
 
     def __init__(self, context: AnyContext, kind: str, replica: Replica, progress: Progress) -> None:
-        self.log = CallLog(kind, replica, context.timeout, time.monotonic)
+        self.log = self._log_type(kind, replica, context.timeout, time.monotonic)
         super().__init__(context, self.log.keys.prefix)
         self.replica = replica
         self._object_prefix = self.log.keys.object_prefix
@@ -48,6 +49,13 @@ class ObjectCopy(LocalCopy):
         if self.log.position.is_troubled:
             self._check_running()
             self.log.check_behind()
+
+    def load(self, *, from_now_on: bool = False) -> None:
+        """Give the copy all changes that have arrived. With `from_now_on`, later ones are loaded in the background."""
+        with self.changed, Uninterrupted():
+            self.log.has_local_readers |= from_now_on
+            self.log.load()
+            self._act()
 
     def read(self, name: str, args: Arguments, named: Keywords) -> object:
         """Return the result of a read-only method, or an attribute, from the copy in this process."""

@@ -16,6 +16,7 @@ from coterie._cluster.client.tasks import OPERATORS_WAIT
 from coterie._cluster.recipes.copies import at_fork
 from coterie._cluster.recipes.followers_async import Source
 from coterie._cluster.recipes.objects.calls_async import ObjectFollower
+from coterie._cluster.recipes.objects.changes_async import StateFollower
 from coterie._cluster.recipes.objects.methods import Arguments, Keywords, class_attribute
 from coterie._cluster.recipes.objects.proxies import Proxy, class_for
 from coterie._cluster.recipes.objects.replicas import Replica
@@ -30,8 +31,8 @@ _reopened: weakref.WeakKeyDictionary[BaseClient, dict[bytes, ObjectFollower]] = 
 class SharedObject(Proxy):
     """An object that several processes share. Created by `coterie.aio.Client.object`.
 
-    It has the methods and operators of its class. A call that changes the object takes effect in all
-    processes in the same order, and returns when it has taken effect in this process. A call that only reads
+    It has the methods and operators of its class. A call that changes the object takes effect once, and returns
+    when its change is stored. A call that only reads
     sees all changes that were completed before it, unless the object was opened with ``linearizable=False``. No call
     overlaps with another. ``prices["tea"] += 1`` is two calls, so it needs a lock.
 
@@ -40,38 +41,32 @@ class SharedObject(Proxy):
     object's class has an attribute named ``synced`` or ``close``, you get that instead. `repr` shows the local copy.
 
     `copy.copy` and `copy.deepcopy` return a plain local object. To share the object with another process, pickle it.
-    "Shared objects" in :doc:`/objects` has the rules for methods and deployments.
+    "Shared objects" in :doc:`/objects` has the rules for methods and migrations.
 
     Notes
     -----
     Results
-        Results are copies. Their containers, arrays and instances of your classes are read-only, except for those that the
-        object does not hold: the results of ``copy`` and ``pop``, slices, unions and the like, and new values from
-        changing methods. Properties and methods marked with `reads` may still set attributes as a
-        cache. Nothing detects changes to other copies, such as data frames or instances of classes with a metaclass
-        or ``__init_subclass__``, or changes by `heapq`. A function works on a copy, too.
-        A bound method in an attribute or a property raises `ConfigError` if it changes that copy. A generator runs to
-        its end within the call, and you get an iterator over its items, or only its exception.
+        Results are copies. The containers, arrays and instances of your classes that the object holds are read-only, and
+        new values are plain. A read-only value compares, hashes, prints and pickles like the plain one; only its class
+        has another name, such as ``ReadOnlyList``. A pydantic model keeps its exact class, unless it combines
+        ``validate_assignment`` with a root, extra fields or revalidation. An array raises `ValueError`, even for
+        ``+=``. Nothing detects changes to other copies, such as data frames, or changes by `heapq`. A function works
+        on a copy, too. A bound method in an attribute or a property raises `ConfigError` if it changes that copy. A
+        generator runs to its end within the call, and you get an iterator over its items, or only its exception.
     Arguments
         A call is refused if its arguments cannot be unpickled. A shared object is passed as a copy of its contents.
         Built-in containers refuse to store a counter; your own methods get an object with its current ``value``.
         A copy of a counter keeps its value, and its ``add`` raises `TypeError`.
     Sets
         Methods of built-in classes, such as ``extend``, take a set in the caller's order. ``pop()`` on a shared set
-        scans it, and removes the smallest element, or else one on which all processes agree. Your own methods, and
-        the ``key`` of ``sort``, must not depend on the order of a set.
+        scans it, and removes the smallest element, or else one on which all processes agree.
     Unreadable values
         If a process lacks the class of a value, it raises `StoppedError` as long as the object contains that value.
         In a dict, only reading that entry fails. If a dict's values need a migration, only the calls that read them
         fail; if its keys do, the whole dict stops. Other processes are not affected.
-    Exceptions
-        The caller's outcome counts. If a call raises an exception only in another process, that process loads the
-        caller's next snapshot. It waits for that snapshot after an `ImportError`, `MemoryError`, `NameError`,
-        `OSError` or `RecursionError`. After other exceptions, its copy can be wrong until the snapshot arrives.
-    Snapshots
-        The whole object is stored, and the copies are compared, after 256 calls, or less often for a large object.
-        That also happens when the stored calls exceed both 1 MB and twice the object's size. An instance of your own
-        class is also stored 0.1 seconds after a change, plus one second for each 250 kB of its size.
+    Your own methods
+        A method that is interrupted, as by Ctrl-C or `SystemExit`, changes nothing. Calls that one process makes at the
+        same time share a write, and may run in another thread, with their callers' context variables.
     Changed classes
         The order of fields and enum members, ``slots=True`` and the numbers from ``auto()`` do not matter. A class
         with its own ``__setstate__`` or ``__reduce__`` follows the rules of pickle. A new attribute gets its value
@@ -81,8 +76,10 @@ class SharedObject(Proxy):
         ``migrate`` gets the object after all calls of the earlier version. Its result is stored, unless the store is
         full or the process may only read. If the earlier version makes further calls, ``migrate`` is needed again.
     Built-in classes
-        A new ``version`` of a dict or a list runs the old version's calls, and then migrates. But a call that compares
-        instances of your classes, as keys or in ``sort`` or ``remove``, counts as a call of your own code.
+        Every process repeats the calls of a container from `builtins`, `collections` or `array`. So the ``key`` of
+        ``sort`` must give the same result in all of them. A new ``version`` runs the old version's calls, and then
+        migrates. If a call has compared instances of a class whose fields have changed since, a process waits until
+        one with the old fields has stored the result.
 
     Examples
     --------
@@ -248,12 +245,14 @@ async def open_object(
 ) -> SharedObject:
     """Open a shared object; the first process that changes it creates it."""
     context = context_of(source.client)
+    first = replica()
+    follower_type = StateFollower if first.definition.stores_state else ObjectFollower
     try:
-        follower = await ObjectFollower(context, "object", replica()).open()
+        follower = await follower_type(context, "object", first).open()
     except StoppedError:
         if not replay:
             raise
-        follower = await ObjectFollower(context, "object", replica()).open(replay=True)
+        follower = await follower_type(context, "object", replica()).open(replay=True)
     return shared_object(follower, source, linearizable=linearizable)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextvars
 import itertools
 import uuid
 from collections import deque
@@ -35,6 +36,15 @@ class Answer(NamedTuple):
 Caller = Callable[[Answer], None]
 
 
+class Unsent(NamedTuple):
+    """A call that waits for the earlier calls of this process."""
+
+    command: bytes
+    caller: Caller
+    #: The caller's context variables, because another thread or task may run the method.
+    context: contextvars.Context
+
+
 class Outbox:
     """Puts calls into batches, and builds the transactions that add them to the log."""
 
@@ -42,12 +52,13 @@ class Outbox:
         self._replica = replica
         self._keys = keys
         self._position = position
-        self._tag = replica.definition.tag.encode()
+        definition = replica.definition
+        self._tag = (definition.state_tag if definition.stores_state else definition.tag).encode()
         self.writer = Writer(None, 0)
         self._id = uuid.uuid4().hex
         self._numbers = itertools.count()
         # Calls queue up here while this process is sending earlier ones. They are then sent together in one key.
-        self._unsent: deque[tuple[bytes, Caller]] = deque()
+        self._unsent = deque[Unsent]()
         self._is_sending = False
         #: For each key that was sent but not yet applied, the callers that are waiting for it.
         self.callers: dict[bytes, list[Caller]] = {}
@@ -57,7 +68,7 @@ class Outbox:
         self._replica.calls.check_readable(command, self._replica.state)
         if method == "sort":
             command = self._replica.calls.with_sorted_shapes(command, self._replica.state)
-        self._unsent.append((command, caller))
+        self._unsent.append(Unsent(command, caller, contextvars.copy_context()))
         is_first = not self._is_sending
         self._is_sending = True
         return is_first
@@ -67,22 +78,30 @@ class Outbox:
         self._is_sending = bool(self._unsent)
         return self._is_sending
 
+    def take(self, count: int | None = None) -> list[Unsent]:
+        """Remove and return the first waiting calls; by default, all."""
+        return [self._unsent.popleft() for _ in range(count or len(self._unsent))]
+
     def next_batch(self) -> tuple[bytes, bytes]:
         """Return a key and a value with as many of the waiting calls as fit."""
-        batch = list[tuple[bytes, Caller]]()
+        batch = list[Unsent]()
         size = 0
         # Always take the first call, even if it alone exceeds `PART` bytes.
-        while self._unsent and (not batch or size + len(self._unsent[0][0]) < PART):
+        while self._unsent and (not batch or size + len(self._unsent[0].command) < PART):
             batch.append(self._unsent.popleft())
-            size += len(batch[-1][0])
+            size += len(batch[-1].command)
         key = self.new_key() + b"." + self._tag
         # Register the callers before sending the request, because the watch event may arrive before the response.
-        self.callers[key] = [caller for _, caller in batch]
-        return key, packed(command for command, _ in batch)
+        self.callers[key] = [call.caller for call in batch]
+        return key, packed(call.command for call in batch)
 
     def new_key(self) -> bytes:
         """Return an unused key of the log."""
-        return self._keys.prefix + f"{self._id}-{next(self._numbers)}".encode()
+        return self._keys.prefix + self.new_name().encode()
+
+    def new_name(self) -> str:
+        """Return a name that no process has used."""
+        return f"{self._id}-{next(self._numbers)}"
 
     def may_write(self) -> bool:
         """Return whether this process can add calls without first stopping callers that run different code."""

@@ -15,7 +15,6 @@ from coterie._cluster.recipes.objects.methods import (
     Arguments,
     Keywords,
     class_attribute,
-    is_marked,
     is_method,
     is_read,
     may_store,
@@ -107,13 +106,12 @@ class Proxy:
         if not self._is_attached:
             return "<SharedObject: not open in this process>"
         follower = self._follower
+        follower.load()
         with follower.changed:
-            if is_marked(self._kind, "__repr__"):
-                follower.replica.history.note_read(follower.replica.state, "__repr__")
             return f"<SharedObject {follower.replica.name!r}: {follower.replica.state!r}>"
 
     def _call(self, name: str, args: Arguments, named: Keywords) -> Any:
-        """Call a method of the shared object: a read runs in this process, and a change runs in all processes."""
+        """Call a method of the shared object: a read uses the local copy, and a change is stored."""
         shared = [each for each in (*args, *named.values()) if isinstance(each, Proxy)]
         dispatch = self._dispatch if shared else self._read_or_change
         outdated = shared and _update_arguments(shared)
@@ -167,6 +165,8 @@ class Proxy:
         _assign(self, "_follower", follower)
         _assign(self, "_is_attached", True)
         if self._reads_locally:
+            if not follower.log.has_local_readers:
+                follower.load(from_now_on=True)
             # Use the cache as `__dict__`, so that Python finds cached attributes without calling `__getattr__`.
             _assign(self, "__dict__", follower.log.reads.attributes)
             if _is_dict(self._kind):
@@ -205,15 +205,12 @@ def _method(kind: type, name: str) -> Callable[..., object]:
 def _reading(kind: type, name: str) -> Callable[..., object]:
     """Return a faster version of `_method` for a read-only method, without the steps that most calls skip."""
     method = getattr(kind, name)
-    may_change = is_marked(kind, name)
 
     def read(self: Proxy, /, *args: object, **named: object) -> object:
         follower = self._follower
         if named or follower.log.position.is_troubled or (args and not IMMUTABLE.issuperset(map(type, args))):
             return self._call(name, args, named)
         with follower.changed:
-            if may_change:
-                follower.replica.history.note_read(follower.replica.state, name)
             try:
                 value = method(follower.replica.state, *args)
             except Exception as error:

@@ -15,6 +15,8 @@ from coterie._cluster.client.values import Entry
 PART: Final = 250_000
 #: The key of a migration's header, under the same prefix as the migration's parts. The header sorts after the parts.
 HEADER: Final = "header"
+#: Stands in a tag in the place of the code's fingerprint, if the object's state is stored and not its calls.
+STATE: Final = "state"
 
 
 class LogKeys:
@@ -23,15 +25,18 @@ class LogKeys:
     def __init__(self, kind: str, name: str) -> None:
         #: The prefix of all of the object's keys.
         self.object_prefix = prefix_of(kind, name)
-        #: The prefix of the calls, and of the next two keys. Each process follows it.
+        #: The prefix of the calls, and of the next four. Each process follows it.
         self.prefix = f"{self.object_prefix}log/".encode()
         #: The header of the latest snapshot.
         self.header = self.prefix + b"snapshot"
         #: What kind of object this is. The key exists as long as the object does.
         self.kind = self.prefix + b"kind"
+        #: The prefixes of the patches to a stored state, and of the tickets of the processes that wait to change it.
+        self.patches = self.prefix + b"patch/"
+        self.tickets = self.prefix + b"ticket/"
         #: The tag of the code that may add calls.
         self.writer = f"{self.object_prefix}writer"
-        #: Each call of a counter sets this key, so that one read tells whether a copy is current.
+        #: Each change to a counter or a stored state sets this key, so that one read tells whether a copy is current.
         self.changed = f"{self.object_prefix}changed"
         self.is_counter = kind == "counter"
 
@@ -58,6 +63,7 @@ class Snapshot(NamedTuple):
     commands: int
     #: The number of commands until the next snapshot.
     interval: int
+    #: Empty, except for an initial state and for the result of a migration.
     digest: str
     #: The key prefix of the parts. This field cannot be renamed, because its name is stored in headers.
     folder: str = ""
@@ -69,30 +75,15 @@ class Snapshot(NamedTuple):
         return cls(**json.loads(header))
 
     @property
-    def errors(self) -> int:
-        """The number of commands that have raised an exception.
-
-        The count is encoded in `folder`, because earlier releases reject a header with extra fields.
-        """
-        match = re.search(r"-e(\d+)\.", self.folder)
-        return int(match[1]) if match else 0
+    def is_state(self) -> bool:
+        """Whether patches follow this snapshot, and not calls."""
+        return self.folder.endswith(f".{STATE}/")
 
     @property
     def declared(self) -> set[str] | None:
         """The attributes that factories have given the object, including deleted ones; None if not recorded."""
         match = re.search(r"-n([0-9a-f]+)-e", self.folder)
         return set(json.loads(bytes.fromhex(match[1]))) if match else None
-
-    @property
-    def shapes(self) -> str:
-        """A checksum of the shapes of the classes in the state; "" if it has no such classes."""
-        match = re.search(r"-s([0-9a-f]+)-", self.folder)
-        return match[1] if match else ""
-
-    @property
-    def follows_reads(self) -> bool:
-        """Whether a read may have changed the writer's copy, which may therefore differ from the others."""
-        return "-r-" in self.folder
 
     def covers(self, other: Snapshot) -> bool:
         """Return whether this state includes more commands than `other`, or is identical to it."""
@@ -120,6 +111,13 @@ class Saved(NamedTuple):
         name = self.snapshot.folder.removeprefix("state/")
         prefix = migrations_to(version_of(tag_of(name))) + name
         return self._replace(snapshot=self.snapshot._replace(folder=prefix))
+
+
+def folder_of(revision: int, unique: str, declared: set[str] | None, tag: str) -> str:
+    """Return the key prefix of a snapshot's parts. It holds the details for which earlier releases have no field."""
+    names = "" if declared is None else f"-n{json.dumps(sorted(declared)).encode().hex()}"
+    # Pad the revision with zeros, because the deletion of old snapshots needs the prefixes to sort by revision.
+    return f"state/{revision:020}-{unique}{names}-e0.{tag}/"
 
 
 def migrations_to(version: int) -> str:

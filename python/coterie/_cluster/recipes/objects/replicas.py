@@ -2,27 +2,24 @@
 
 from __future__ import annotations
 
+import functools
 import inspect
-import io
-import pickle
+from collections import defaultdict
 from collections.abc import Callable, Container, Iterator
 from typing import Any, NamedTuple
 
 from coterie._cluster.client.arguments import applying, refused, whole_number
-from coterie._cluster.recipes.objects.attributes import attributes_of, class_containers
+from coterie._cluster.recipes.objects.attributes import attributes_of
+from coterie._cluster.recipes.objects.class_attributes import checked_names
 from coterie._cluster.recipes.objects.definitions import Definition
-from coterie._cluster.recipes.objects.determinism import (
-    assigned_class_attributes,
-    clock_or_draw,
-    mutated_attributes,
-)
 from coterie._cluster.recipes.objects.encoding import CODECS, Call, CallCodec, Codec
 from coterie._cluster.recipes.objects.errors import DEPLOY, LOCAL_ERRORS, CannotFollowError
-from coterie._cluster.recipes.objects.histories import History
-from coterie._cluster.recipes.objects.methods import Arguments, Keywords, is_marked
+from coterie._cluster.recipes.objects.histories import History, interval_for
+from coterie._cluster.recipes.objects.methods import Arguments, Keywords
 from coterie._cluster.recipes.objects.migrations import Migration
-from coterie._cluster.recipes.objects.records import Snapshot, tag_of, unpacked, version_of
+from coterie._cluster.recipes.objects.records import Saved, Snapshot, folder_of, tag_of, unpacked, version_of
 from coterie._cluster.recipes.objects.results import Items, detach_error, for_caller
+from coterie._cluster.recipes.pickling.pickles import held_ids
 from coterie.exceptions import ConfigError, StoppedError, UnknownOutcomeError
 
 
@@ -55,62 +52,50 @@ class Replica:
             expected = "a function of the object and its stored version, together with version=1 or more"
             raise refused("migrate", migrate, expected)
         self.name = name
-        self._checks_methods = check_methods
-        self.state = factory()
-        self.definition = Definition(name, factory, self.state, version)
+        self.checks_methods = check_methods
+        initial = factory()
+        self.definition = Definition(name, factory, initial, version)
         self.kind = self.definition.kind
         self.codec = Codec(codec, self.kind)
         self.calls = CallCodec(self.definition, self.codec)
-        self.history = History(self.definition, self.codec)
+        self.history = History()
         self.migration = Migration(self.definition, self.codec, self.calls, migrate)
-        # The names of the attributes that the object is known to declare. If the stored state lacks an
-        # attribute, only this set shows whether the attribute is new or was deleted by a method.
-        self._declared = set(attributes_of(self.state))
-        self._class_containers = class_containers(self.state)
-        # If the object cannot be stored, reject it now instead of failing at the first snapshot.
-        reloaded = self.codec.checked(self.codec.saved(self.state))
-        if self.definition.digest(reloaded) != self.definition.digest(self.state):
+        #: The names of the attributes that the object is known to declare. If the stored state lacks an
+        #: attribute, only this set shows whether the attribute is new or was deleted by a method.
+        self.declared = set(attributes_of(initial))
+        # Loading rejects an object that cannot be stored. It also leaves no read-only value that the factory has read.
+        self._initial = self.codec.saved(initial)
+        self.state: Any = self.codec.checked(self._initial)
+        if codec == "json" and self.definition.digest(self.state) != self.definition.digest(initial):
             raise ConfigError(
                 f"a {self.kind.__name__} cannot be shared with codec={codec!r}, which does not store all of it"
             )
-        self.state = reloaded  # it has no read-only parts, even if the factory has read another shared object
+        self._held_ids: Container[int] | None = None
+        # The key prefix of the last snapshot that was made of this copy.
+        self._own_folder = ""
+        if self.definition.stores_state:
+            checked_names(self.kind)  # before any method can build a table
 
     def check_kind(self, name: str) -> None:
         """Raise `ConfigError` if other processes share another kind of object under this name."""
-        if name != self.codec.kind_name():
-            raise ConfigError(
-                f"{self.name!r} is shared as another kind of object: a {name}, and not a {self.codec.kind_name()}"
-            )
+        own = self.codec.kind_name()
+        if name not in (own, self.codec.kind_name(has_state=self.definition.stores_state)):
+            raise ConfigError(f"{self.name!r} is shared as another kind of object: a {name}, and not a {own}")
 
-    def check_change(self, method: str) -> None:
-        """Raise `ConfigError` if a method's own code shows that its effect would differ between processes."""
-        if not self._checks_methods:
-            return
-        if source := clock_or_draw(self.kind, method):
-            raise ConfigError(
-                f"{self.kind.__name__}.{method} uses {source}, so each process would get another result, and {self.name!r} is "
-                "unchanged: pass the value as an argument, or mark the method with @reads if it changes nothing. "
-                "If the value never affects the object, open it with check_methods=False"
-            )
-        self._refuse_class_attributes(method, assigned_class_attributes(self.kind, method))
-        if self._class_containers:
-            self._check_class_containers(method, mutated_attributes(self.kind, method))
+    def has_random_start(self) -> bool:
+        """Return whether the factory gives another state each time."""
+        return self.codec.saved(self.definition.factory()) != self._initial
 
-    def _check_class_containers(self, method: str, changed: set[str]) -> None:
-        # An instance may have got its own attribute since it was created.
-        if names := changed & self._class_containers.keys():
-            self._refuse_class_attributes(method, names - attributes_of(self.state).keys())
-
-    def _refuse_class_attributes(self, method: str, names: set[str]) -> None:
-        if names:
-            raise ConfigError(
-                f"{self.kind.__name__}.{method} changes the class attribute {min(names)!r}, which is not stored: set it "
-                "in __init__. If it is only a cache, open the object with check_methods=False"
-            )
+    def encode(self, method: str, args: Arguments, named: Keywords) -> bytes:
+        """Return a call of this process as bytes."""
+        if self.kind is defaultdict and method == "__getitem__" and self.state.default_factory is not None:
+            # The default may differ between processes, so the caller makes it.
+            return self.calls.encode("setdefault", (*args, self.state.default_factory()), {})
+        return self.calls.encode(method, args, named)
 
     # Applying calls
 
-    def apply(self, revision: int, batch: bytes, *, is_ours: bool, tag: str = "") -> list[Outcome]:
+    def apply(self, batch: bytes, *, is_ours: bool, tag: str = "") -> list[Outcome]:
         """Apply commands that take effect in one revision, and return their outcomes if this process needs them.
 
         Raises
@@ -120,7 +105,6 @@ class Replica:
             caller.
         """
         history = self.history
-        history.check_reads(self.state)
         version = version_of(tag)
         if version != self.definition.version:
             self.migration.admit(tag, batch, self.state, history.commands)
@@ -132,22 +116,18 @@ class Replica:
         elif self.migration.is_of_earlier_version:
             self.migrate()
             self.migration.end()
-        commands_before = history.commands
+        calls = self._calls_in(batch)
+        history.note_batch(len(calls), len(batch))
+        self._held_ids = None
         outcomes = []
-        containers = self._class_containers if is_ours and self._checks_methods else None
-        for method, args, named in self._calls_in(batch):
-            history.note_call(method, revision)
-            sizes = {name: len(each) for name, each in containers.items()} if containers else {}
-            outcome = self._apply(method, args, named)
-            if outcome.error is not None and tag and self.definition.has_code:
-                history.failures.add(history.commands, is_ours=is_ours)
+        for call in calls:
+            outcome = self.run(self.state, call)
             if is_ours:
-                outcomes.append(self._outside(outcome, (method, args, named), sizes))
+                outcomes.append(self.answer(self.state, call, outcome))
             elif tag and isinstance(outcome.error, LOCAL_ERRORS) and not self.calls.is_forced:
                 raise CannotFollowError(
-                    f"{method} has raised {outcome.error!r}, perhaps only in this process"
+                    f"{call[0]} has raised {outcome.error!r}, perhaps only in this process"
                 )
-        history.note_batch(self.state, len(batch), commands_before)
         return outcomes
 
     def _calls_in(self, batch: bytes) -> list[Call]:
@@ -157,33 +137,35 @@ class Replica:
         for command in unpacked(batch):
             calls.append(self.calls.decode(command))
             compares |= self.calls.check_fields(command, calls[-1], self.state)
-        if compares:
+        runs_key = any(method == "sort" and named.get("key") for method, _, named in calls)
+        self.history.has_run_key |= runs_key
+        if compares or runs_key:
             self.history.compared = self.history.commands + len(calls)
         return calls
 
-    def _apply(self, method: str, args: Arguments, named: Keywords) -> Outcome:
+    def run(self, state: object, call: Call) -> Outcome:
+        """Run a call on a state."""
+        method, args, named = call
         # While `applying.name` is set, this thread's requests to the cluster are refused.
         applying.name = f"{self.name!r}.{method}"
         try:
-            value = self.definition.call(self.state, method, args, named)
-            # Consume iterators right away, because a generator's body runs only when it is iterated, and it must run in
-            # every process.
+            value = self.definition.call(state, method, args, named)
+            # Consume iterators right away, because a generator's body runs only when it is iterated.
             return Outcome(Items(value) if isinstance(value, Iterator) else value, None)
-        except BaseException as error:  # noqa: BLE001 - every process gets this error, and the calling process raises it
+        except BaseException as error:  # noqa: BLE001 - the caller raises it
             return Outcome(None, error)
         finally:
             applying.name = ""
 
-    def _outside(self, outcome: Outcome, call: Call, sizes: dict[str, int]) -> Outcome:
-        """Prepare an outcome for its caller. `sizes` are those of the class's containers before the call."""
+    def answer(self, state: object, call: Call, outcome: Outcome) -> Outcome:
+        """Prepare the outcome of a call that has just run for its caller."""
         method, args, _ = call
         if outcome.error is not None:
             detach_error(outcome.error)
+            return outcome
+        held = functools.partial(held_ids, state) if self.definition.stores_state else None
         try:
-            if sizes:  # `check_change` does not see the functions that a method calls
-                resized = {name for name, size in sizes.items() if len(self._class_containers[name]) != size}
-                self._check_class_containers(method, resized)
-            return Outcome(self.for_caller(outcome.value, method, args), outcome.error)
+            return Outcome(for_caller(outcome.value, state, method, args, held), None)
         except StoppedError as error:  # A `StoppedError` would wrongly imply that the call had no effect.
             message = f"the call has taken effect in {self.name!r}, but its result is lost: {error}"
             return Outcome(None, UnknownOutcomeError(message))
@@ -192,15 +174,41 @@ class Replica:
 
     # Snapshots and migrations
 
-    def snapshot(self, revision: int, unique: str) -> tuple[Snapshot, bytes]:
-        """Return the present state as bytes, and its description with a key prefix that contains `unique`."""
-        return self.history.snapshot(self.state, self._declared, revision, unique)
+    def snapshot(self, revision: int, unique: str) -> Saved:
+        """Return the present state as bytes, with a key prefix that contains `unique`."""
+        definition = self.definition
+        commands = self.history.commands
+        data = self.codec.saved(self.state)
+        self.history.state_bytes = len(data)
+        is_migrated = self.migration.is_of_earlier_version
+        # Different factories or migrations can give different states after the same number of commands.
+        digest = definition.digest(self.state) if is_migrated or not commands else ""
+        folder = folder_of(revision, unique, self.declared if definition.has_code else None, definition.tag)
+        self._own_folder = folder
+        return Saved(Snapshot(revision, commands, interval_for(len(data)), digest, folder), data)
 
     def adopt(self, snapshot: Snapshot) -> bool:
-        """Compare this copy with a snapshot that some process has saved; see `History.adopt`."""
-        return self.history.adopt(
-            snapshot, self.state, is_of_earlier_version=self.migration.is_of_earlier_version
-        )
+        """Note a snapshot that some process has saved. Return False if this copy may differ, and has to load it."""
+        self.history.interval = snapshot.interval
+        definition = self.definition
+        if snapshot.folder == self._own_folder:
+            return True
+        if definition.stores_state or definition.is_foreign(tag_of(snapshot.folder)):
+            return False
+        if self.migration.is_of_earlier_version or self.history.has_run_key:
+            return False
+        return bool(self.history.commands) or snapshot.digest == definition.digest(self.state) != ""
+
+    def install(self, state: object, commands: int) -> None:
+        """Replace the state with one that this process has stored."""
+        self._replace(state, self.declared)
+        self.history.commands = commands
+        self.migration.end()
+
+    def _replace(self, state: object, declared: set[str]) -> None:
+        self.state = state
+        self.declared = declared
+        self._held_ids = None
 
     def restore(self, snapshot: Snapshot, data: bytes) -> None:
         """Replace the state with that of a snapshot."""
@@ -223,24 +231,21 @@ class Replica:
             raise CannotFollowError(f"its stored state cannot be read here ({error})", DEPLOY) from error
         if not migrates:
             declared = set(attributes_of(state)) if snapshot.declared is None else snapshot.declared
-            if tag != self.definition.tag:
+            if snapshot.is_state or tag != self.definition.tag:
                 declared = self.definition.complete(state, version, declared, is_migrated=False)
-            self.state = state
-            self._declared = declared
+            self._replace(state, declared)
         self.migration.restart(version, snapshot, data)
         self.history.restart(snapshot, len(data))
 
     def migrate(self) -> None:
         """Bring the state up to date with the snapshot and the calls of an earlier version."""
         if (migrated := self.migration.run(self.history.commands)) is not None:
-            self.state, self._declared = migrated
+            self._replace(*migrated)
 
     # Reading
 
     def read(self, name: str, args: Arguments, named: Keywords) -> object:
         """Return the result of a read-only method, or the value of an attribute."""
-        if is_marked(self.kind, name):
-            self.history.note_read(self.state, name)
         try:
             return self.for_caller(self.definition.call(self.state, name, args, named), name, args)
         except Exception as error:
@@ -248,12 +253,10 @@ class Replica:
             raise
 
     def for_caller(self, value: object, name: str, args: Arguments) -> object:
-        """Return the result of a method or an attribute as its caller gets it."""
-        return for_caller(
-            value, self.state, name, args, None if self.definition.is_built_in else self._held_ids
-        )
+        """Return the result of a read as its caller gets it."""
+        return for_caller(value, self.state, name, args, self._held if self.definition.stores_state else None)
 
-    def _held_ids(self) -> Container[int]:
-        pickler = pickle.Pickler(io.BytesIO())
-        pickler.dump(self.state)
-        return pickler.memo.copy()
+    def _held(self) -> Container[int]:
+        if self._held_ids is None:
+            self._held_ids = held_ids(self.state)
+        return self._held_ids

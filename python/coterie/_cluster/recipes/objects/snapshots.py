@@ -49,7 +49,7 @@ class SnapshotPolicy:
 
     def is_needed(self) -> bool:
         """Return whether a process with different code could not rebuild the state from what is stored."""
-        has_calls = self._depends_on_code() and self.has_unsaved_calls()
+        has_calls = self.has_unsaved_calls() and self._depends_on_code()
         return has_calls or self.has_unsaved_migration()
 
     def is_dirty(self, *, has_callers: bool) -> bool:
@@ -66,13 +66,6 @@ class SnapshotPolicy:
         """Return whether `migrate` has a result that this process has not stored."""
         may_store = self._replica.migration.is_migrated() and not self._position.is_troubled
         return may_store and self._history.commands > self.stored_migration
-
-    def is_in_doubt(self) -> bool:
-        """Return whether another process's call failed here, and no snapshot includes that call yet.
-
-        The calling process knows the call's real effect, so it has to store the snapshot.
-        """
-        return self._history.failures.doubted > max(self._position.stored, 0)
 
     def has_unsaved_comparisons(self) -> bool:
         """Return whether no snapshot includes a call whose effect may depend on the fields of a class."""
@@ -98,7 +91,7 @@ class SnapshotPolicy:
     def snapshot_at(self, revision: int) -> Saved | None:
         """Return the present state as the one at `revision`; None if it cannot be saved."""
         try:
-            return Saved(*self._replica.snapshot(revision, uuid.uuid4().hex))
+            return self._replica.snapshot(revision, uuid.uuid4().hex)
         except ConfigError as error:
             log.warning("the calls of %r stay in the cluster: %s", self._replica.name, error)
             return None

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import hashlib
 import io
+import itertools
 import json
 import operator
 import pickle
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Container
+from datetime import date, datetime
 from enum import Enum
 from types import FunctionType
-from typing import Any, Final, NoReturn, Self, TypeVar, cast
+from typing import Any, Final, NamedTuple, NoReturn, Self, TypeVar, cast
+from uuid import UUID
 
 from coterie._cluster.client.connections import Origin
 from coterie._cluster.recipes.pickling.copies import IMMUTABLE
@@ -30,6 +34,10 @@ from coterie._cluster.recipes.pickling.shapes import (
 from coterie.exceptions import StoppedError
 
 _T = TypeVar("_T")
+
+# The types whose ordinary pickle differs between processes.
+_SPECIAL: Final = (type, set, frozenset)
+_SORTABLE: Final = frozenset({bytes, date, datetime, float, int, str, UUID})
 
 
 class _StorePickler(pickle.Pickler):
@@ -62,6 +70,44 @@ class _Pickler(_StorePickler):
 
     def reducer_override(self, value: object) -> Any:
         return reduced_by_name(value) if isinstance(value, Enum) else super().reducer_override(value)
+
+
+class _SortedSet(NamedTuple):
+    """Is pickled as the set, with its elements in order."""
+
+    original: set[Any] | frozenset[Any]
+    elements: list[Any]
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return type(self.original), (self.elements,)
+
+
+class _StatePickler(_Pickler):
+    """Sorts the elements of sets. Their order differs between processes, so each patch would hold all of them."""
+
+    def __init__(self, stream: io.BytesIO, kind: type) -> None:
+        super().__init__(stream, kind)
+        # Pickle's memo then gives one set for all references to it.
+        self._sets: dict[int, _SortedSet | None] = {}
+
+    def persistent_id(self, value: Any) -> object:
+        if not isinstance(value, _SPECIAL):
+            return None
+        if isinstance(value, type) or type(value) not in (set, frozenset):
+            return super().persistent_id(value)
+        if id(value) not in self._sets:
+            self._sets[id(value)] = _sorted_set(value)
+        return self._sets[id(value)]
+
+
+def _sorted_set(value: set[Any] | frozenset[Any]) -> _SortedSet | None:
+    # The program's classes are left alone: their order may be missing or slow, and they may contain the set.
+    kinds = {*map(type, value)}
+    if kinds == {tuple}:
+        kinds = {*map(type, itertools.chain.from_iterable(value))}
+    with contextlib.suppress(TypeError):
+        return _SortedSet(value, sorted(value)) if kinds <= _SORTABLE else None
+    return None
 
 
 class _ShapeFinder(_Pickler):
@@ -161,7 +207,9 @@ class _Classes:
         # Classes that are defined in the same module as the shared object's class, keyed by name.
         self._same_module_classes: dict[str, object] = {}
 
-    def persistent_load(self, name: str) -> object:
+    def persistent_load(self, name: object) -> object:
+        if not isinstance(name, str):
+            return name  # a sorted set
         # Cache the lookup, because this method is called once for each instance of a class.
         if name not in self._same_module_classes:
             self._same_module_classes[name] = self._find_in_same_module(name)
@@ -222,10 +270,6 @@ def _unpickle(*arguments: Any) -> Any:
     return _FittingUnpickler(*arguments).load()
 
 
-# The types whose ordinary pickle is unsuitable for a digest.
-_SPECIAL: Final = (type, set, frozenset)
-
-
 class _DigestPickler(_StorePickler):
     """Writes equal bytes for equal objects, regardless of shared references and of the iteration order of sets."""
 
@@ -253,33 +297,24 @@ class _DigestPickler(_StorePickler):
         return (kind, elements, value.__getstate__()) if is_subclass else (kind.__name__, elements)
 
     def _element(self, value: object) -> str:
-        return _digest(type(self), value, self._defining_module)
+        return _digest(value, self._defining_module)
 
 
-class _CyclePickler(_DigestPickler):
-    """Pickles objects that contain themselves. It writes back-references to mutable parts, and repeats all others."""
+class _PartFinder(pickle.Pickler):
+    """Only fills its memo, so it accepts values that cannot be pickled."""
 
-    def __init__(self, stream: io.BytesIO, defining_module: str | None) -> None:
-        super().__init__(stream, defining_module)
-        self.fast = False
+    def reducer_override(self, value: object) -> Any:
+        if value is not int and not isinstance(value, type | FunctionType):
+            with contextlib.suppress(Exception):
+                if isinstance(reduced := value.__reduce_ex__(4), tuple):
+                    return int, (reduced[1],), *reduced[2:]
+        return NotImplemented if value is int else (int, ())
 
-    def persistent_id(self, value: object) -> object:
-        # Use only integers and new lists as persistent ids, because pickle never writes back-references to those.
-        if type(value) in (str, bytes):
-            return int.from_bytes(ascii(value).encode())
-        if isinstance(value, _SPECIAL):
-            name: Any = super().persistent_id(value)
-            return [name] if isinstance(name, str) else [*name]
-        if isinstance(value, tuple):
-            return [*value]
-        hash_of: object = type(value).__hash__
-        if type(value) in IMMUTABLE or callable(value) or hash_of in (None, object.__hash__):
-            return None
-        return [value.__reduce_ex__(4)]
 
-    def _element(self, value: object) -> str:
-        # Describe most elements only by their type, because an element may refer back to its set.
-        return digest_of(value, self._defining_module) if type(value) in IMMUTABLE else type(value).__name__
+def held_ids(state: object) -> Container[int]:
+    """Return the ids of the values that a pickle of a state holds."""
+    (finder := _PartFinder(io.BytesIO(), 4)).dump(state)
+    return finder.memo.copy()  # it keeps the values alive, so their ids stay unique
 
 
 def dumps(value: Any, kind: type) -> bytes:
@@ -287,8 +322,16 @@ def dumps(value: Any, kind: type) -> bytes:
     if type(value) is tuple and IMMUTABLE.issuperset(map(type, (*value[1], *value[2].values()))):
         # For a call with plain arguments, the standard pickler gives the same result much faster.
         return pickle.dumps(value)
-    stream = io.BytesIO()
-    (pickler := _Pickler(stream, kind)).dump(value)
+    return _dumped(_Pickler, value, kind)
+
+
+def dumps_state(state: object, kind: type) -> bytes:
+    """Return a state as `dumps` does, in bytes that suit patches. Earlier releases cannot read them."""
+    return _dumped(_StatePickler, state, kind)
+
+
+def _dumped(pickler_type: type[_Pickler], value: object, kind: type) -> bytes:
+    (pickler := pickler_type(stream := io.BytesIO(), kind)).dump(value)
     return with_shapes(stream.getvalue(), pickler.shapes)
 
 
@@ -371,9 +414,7 @@ def _number(value: object) -> object:
     return value
 
 
-def digest_of(
-    value: object, defining_module: str | None = None, pickler: type[_DigestPickler] = _DigestPickler
-) -> str:
+def digest_of(value: object, defining_module: str | None = None) -> str:
     """Return a digest that is equal for equal objects in all processes.
 
     It is empty for an object that contains itself or cannot be pickled.
@@ -381,20 +422,15 @@ def digest_of(
     `defining_module` is the name of a module that may be `__main__` in one process and not in others.
     """
     try:
-        return _digest(pickler, value, defining_module)
+        return _digest(value, defining_module)
     except Exception:  # noqa: BLE001 - pickling raises exceptions of many types
         return ""
 
 
-def state_digest(value: object, defining_module: str) -> str:
-    """Return a digest like `digest_of` does, but also support objects that contain themselves."""
-    return digest_of(value, defining_module) or digest_of(value, defining_module, _CyclePickler)
-
-
-def _digest(pickler: type[_DigestPickler], value: object, defining_module: str | None) -> str:
-    (first := pickler(stream := io.BytesIO(), defining_module)).dump(value)
+def _digest(value: object, defining_module: str | None) -> str:
+    (first := _DigestPickler(stream := io.BytesIO(), defining_module)).dump(value)
     if first.has_read_only:  # its pickle loads as a plain value, but has other bytes
-        pickler(stream := io.BytesIO(), defining_module).dump(copy.deepcopy(value))
+        _DigestPickler(stream := io.BytesIO(), defining_module).dump(copy.deepcopy(value))
     return hashlib.blake2b(stream.getbuffer(), digest_size=16).hexdigest()
 
 

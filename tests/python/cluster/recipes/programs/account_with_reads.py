@@ -5,7 +5,7 @@ import coterie.client
 
 class Account:
     def __init__(self):
-        self.orders, self.padding = collections.defaultdict(list), bytes(size)  # noqa: F821 - the test sets it
+        self.orders = collections.defaultdict(list)
 
     def place(self, customer):
         self.orders[customer].append(1)

@@ -31,7 +31,7 @@ if sys.argv[1] == "call":
     sys.stdout.buffer.write(pickle.dumps(batches))
 else:
     for it, batch in zip(copies, pickle.load(sys.stdin.buffer), strict=True):
-        outcomes = it.apply(1, batch, is_ours=True)
+        outcomes = it.apply(batch, is_ours=True)
         assert not any(outcome.error for outcome in outcomes), outcomes
         print(digest_of([outcome.value for outcome in outcomes]), digest_of(it.state))
     assert copies[2].state[-1] == copies[4].state[1] == words
