@@ -1,10 +1,13 @@
-"""Measures a trivial joblib call in a program with many modules: with named settings, the comparison and neither, and with loky.
+"""Measures what it costs to give workers the program's current globals.
+
+First a trivial joblib call in a program with few modules and with many: with named settings, the comparison and neither,
+and with loky. One module has a start time and a large memo. Then a notebook's calls that read an array of 1 GB.
 
     python benches/bench_settings.py [--modules 600] [--rounds 3]
 
 Each measurement runs in a process of its own, and the contestants take turns. The figures are medians.
 
-Needs: pip install joblib
+Needs: pip install joblib ipython numpy
 """
 
 from __future__ import annotations
@@ -41,16 +44,42 @@ import joblib, coterie.joblib
 
 for number in range({modules}):
     importlib.import_module(f"shop.module_{{number}}")
-import shop.module_0
+import shop.module_0, shop.work
 
 coterie.joblib.register()
+shop.work.known.update((number, str(number)) for number in range(100_000))
 times = []
 with joblib.parallel_config(n_jobs=2, **json.loads(sys.argv[1])):
     for _ in range(21):
         start = time.perf_counter(), time.process_time()
-        joblib.Parallel()(joblib.delayed(shop.module_0.step_0)(x) for x in (1, 2))
+        joblib.Parallel()(joblib.delayed(shop.work.step)(x) for x in (1, 2))
         times.append((time.perf_counter() - start[0], time.process_time() - start[1]))
 print(json.dumps([times[0][0], *map(statistics.median, zip(*times[1:]))]))
+"""
+
+WORK = """
+import time
+from shop import module_0
+
+STARTED = time.time()
+known = {}
+
+def step(x): return module_0.step_0(x)
+"""
+
+NOTEBOOK = """
+import time, coterie, numpy
+grid = numpy.ones(125_000_000)
+def read(at): return grid[at]
+def show(name, call):
+    start = time.perf_counter()
+    call()
+    print(f"{name:30}{(time.perf_counter() - start) * 1000:9.1f} ms")
+with coterie.Pool(2) as pool:
+    for name in ("first single call", "later single call"): show(name, lambda: pool.apply(read, [0]))
+    for name in ("first map", "later map"): show(name, lambda: pool.map(read, [0, 1]))
+    grid[7] = 2
+    show("map after a change", lambda: pool.map(read, [0, 1]))
 """
 
 CONTESTANTS = {
@@ -65,6 +94,7 @@ def write_program(directory: Path, modules: int) -> None:
     """Write a package, and a script that imports all of it."""
     (directory / "shop").mkdir()
     (directory / "shop/__init__.py").touch()
+    (directory / "shop/work.py").write_text(WORK)
     for number in range(modules):
         (directory / f"shop/module_{number}.py").write_text(MODULE.format(number=number))
     (directory / "program.py").write_text(PROGRAM.format(modules=modules))
@@ -78,28 +108,38 @@ def measure(directory: str, options: object) -> list[float]:
     )
 
 
+def compare_backends(modules: int, round_count: int) -> None:
+    """Print the times of joblib calls, and how much longer a later one takes than with loky."""
+    with tempfile.TemporaryDirectory() as directory:
+        write_program(Path(directory), modules)
+        rounds = [
+            {name: measure(directory, options) for name, options in CONTESTANTS.items()}
+            for _ in range(round_count)
+        ]
+    medians = {
+        name: [*map(statistics.median, zip(*(each[name] for each in rounds), strict=True))]
+        for name in CONTESTANTS
+    }
+    print(f"{f'modules: {modules}':15}{'first call':>12}{'later call':>12}{'its CPU':>12}{'over loky':>12}")
+    for name, (first, wall, cpu) in medians.items():
+        excess = wall - medians["loky"][1]
+        print(f"{name:15}{first:10.2f} s{wall * 1000:9.1f} ms{cpu * 1000:9.1f} ms{excess * 1000:9.1f} ms")
+
+
 def main() -> None:
-    """Print the times, and their ratios to ``settings=False``."""
+    """Run all measurements."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--modules", type=int, default=600)
     parser.add_argument("--rounds", type=int, default=3)
     arguments = parser.parse_args()
-    with tempfile.TemporaryDirectory() as directory:
-        write_program(Path(directory), arguments.modules)
-        rounds = [
-            {name: measure(directory, options) for name, options in CONTESTANTS.items()}
-            for _ in range(arguments.rounds)
-        ]
-    medians = {
-        name: [*map(statistics.median, zip(*(each[name] for each in rounds), strict=True))]
-        for name in CONTESTANTS
-    }
-    print(f"{'':15}{'first call':>12}{'later call':>12}{'its CPU':>12}{'ratio':>8}")
-    for name, (first, wall, cpu) in medians.items():
-        ratio = wall / medians["settings=False"][1]
-        print(f"{name:15}{first:10.2f} s{wall * 1000:9.1f} ms{cpu * 1000:9.1f} ms{ratio:8.2f}")
+    for modules in (2, arguments.modules):
+        compare_backends(modules, arguments.rounds)
+    print("a notebook with an array of 1 GB", flush=True)
+    subprocess.run(
+        [sys.executable, "-m", "IPython", "--HistoryManager.enabled=False", "-c", NOTEBOOK], check=True
+    )
 
 
 if __name__ == "__main__":

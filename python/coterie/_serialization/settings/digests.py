@@ -167,11 +167,11 @@ class _Summarizer:
 
     def list_held(self) -> list[object]:
         """Return the objects that the containers hold now. The garbage collector omits keys that are text."""
-        return [
-            sys.modules[self._module],
-            *gc.get_referents(*self.containers),
-            *itertools.chain(*self._dicts),
-        ]
+        held = gc.get_referents(*self.containers)
+        held.append(sys.modules[self._module])
+        for each in self._dicts:
+            held += each
+        return held
 
     def digest_globals(self, names: Iterable[str] | None) -> Digests:
         variables = self.containers[0].copy()
