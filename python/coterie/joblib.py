@@ -263,8 +263,10 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
     -----
     A worker imports your modules again. With ``settings=["shop.config", "shop.flags.DRY_RUN"]`` in
     ``joblib.parallel_config``, it then gets the current values of exactly those modules or globals. With
-    ``settings=[]``, it keeps the values of its own import. Without `settings`, the call raises `ConfigError` if a
-    global differs from the worker's. A change of a named setting starts new workers, so that no cache outlives it.
+    ``settings=[]``, it keeps the values of its own import. Without `settings`, the call raises `ConfigError` if the
+    program has changed a setting: data to which every import gives the same value, other than None or an empty
+    container. Other globals, such as a start time, a memo or a lazily loaded model, are each process's own, as with
+    loky. A change of a named setting starts new workers, so that no cache outlives it.
 
     With ``fork=True``, the workers inherit everything instead, including connections. A module that cannot be
     imported twice needs that.

@@ -105,7 +105,8 @@ def use_engine(engine: object, *, settings: Iterable[str] | bool | None = None) 
         inside the block takes precedence.
     settings : list of str, optional
         The modules or globals whose current values the workers get, such as ``["shop.config.RATE"]``. By
-        default they get none, and a computation is refused if a global differs from theirs.
+        default they get none, and a computation is refused if the program has changed a setting, or if any global
+        differs in a module whose source is sent.
 
     Notes
     -----

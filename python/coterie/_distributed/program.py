@@ -74,9 +74,7 @@ class Check:
     def _describe(self, token: str) -> tuple[dict[str, Digests], Program]:
         sources = modules.read_needed(self._needed)
         others = frozenset() if self._selection is False else modules.find_own().difference(sources)
-        digests = {
-            name: self._judge.digester.digest_module(name) for name in sources if self._selection is True
-        }
+        digests = self._judge.digester.digest_modules(sources if self._selection is True else ())
         expected: dict[str, Digests] | None = None if sources else {}
         return digests, Program(
             token,

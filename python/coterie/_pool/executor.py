@@ -384,7 +384,8 @@ class Executor(ProcessPoolExecutor):
     retries, task_timeout, memory_limit, seed, progress, name, engine, resources, blas_threads, logs, keep_workers
         As for `Pool`.
     settings : list of str, optional
-        As for `Pool`. With `max_tasks_per_child` and no `mp_context`, workers are spawned, and so it applies.
+        As for `Pool`. With `max_tasks_per_child` and no `mp_context`, workers are spawned. Then only a changed
+        setting is refused, and globals such as a start time or a memo are each process's own.
     whole_chunks : bool, default False
         As for `Pool`. It applies to a `map` with a `chunksize`.
 

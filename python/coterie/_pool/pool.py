@@ -112,8 +112,10 @@ class Pool(multiprocessing.pool.Pool):
         retried as a whole, and errors and `stats` count it as one item. Only for worker processes on this machine.
     settings : list of str, optional
         The modules or globals, such as ``"shop.config.RATE"``, whose values reach workers that import your modules
-        again. Without it, calls raise `ConfigError` if a global differs from the workers', unless you or the platform
-        have chosen the start method. ``[]`` says that no difference matters.
+        again. Without it, a pool that cannot fork raises `ConfigError` if a global differs from the workers'. ``[]``
+        says that no difference matters. The values must be picklable. Each is a copy, which fills the import's object
+        if that is mutable and has the same class and names; otherwise the global is assigned. Environment variables,
+        logging, Django's settings and libraries' options reach local workers without a name, unless this is False.
 
     Raises
     ------

@@ -65,7 +65,7 @@ class Workers:
         self.settings = settings
         self._lock = threading.Lock()
         self._pool: Pool | None = None
-        self.publisher = calls.Publisher(settings.selection, Policy(LOKY.call))
+        self.publisher = calls.Publisher(settings.selection, Policy(LOKY.call), forks=settings.forks)
         # The last version, as `share_settings` has returned it.
         self._shared: calls.Version | None = None
         # Set when `_pool` is ended, which also ends the thread that watches it.

@@ -304,19 +304,7 @@ class Tasks(HasStore):
         With a ``memory:`` client and only `burst`, the jobs run as in `drain`, except that periodic jobs are enqueued
         and delayed jobs stay.
 
-        These rules for ``settings`` also hold for joblib, pools, bags and clusters:
-
-        - Whole values in your modules are compared, right after the worker has imported them. So are the script's
-          globals that its functions use, and the globals of libraries that it assigns. Of a library's object that
-          cannot be pickled, only the public attributes count. A global that an initializer or an ``around_process``
-          hook assigns is the worker's own.
-        - A name selects one global, or all data of a module, without its submodules. The values must be picklable.
-          Do not name connections, buffers or "already set up" flags. A name that selects no data raises
-          ``ConfigError``, and so does a module with a random generator that is not named itself. A constant that a
-          named value holds, such as a sentinel in a set, is the worker's own object.
-        - Environment variables, logging, Django's settings and libraries' options, such as mpmath's precision,
-          reach local workers without a name. With ``settings=False``, workers get only the environment that they
-          inherit, and nothing is compared.
+        `Pool` has the rules for ``settings``. A global that an ``around_process`` hook assigns is the process's own.
         """
         options = Options(
             optional_count("concurrency", concurrency),

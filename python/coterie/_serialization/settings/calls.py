@@ -68,12 +68,13 @@ class _Excess:
 class Publisher:
     """Numbers the snapshots for one pool. If `selection` is False, its version is empty."""
 
-    def __init__(self, selection: Selection, policy: Policy) -> None:
+    def __init__(self, selection: Selection, policy: Policy, *, forks: bool) -> None:
+        self._forks = forks
         self._policy = policy
         self._selection = selection
         self._specs: dict[str, object] = {}
         self._recorder = self._create_recorder()
-        self._digester = Digester()
+        self._digester: Digester | None = None
         self._own_variables: set[Variable] = set()
         self._lock = threading.Lock()
         self._snapshot: Snapshot | None = None
@@ -98,10 +99,14 @@ class Publisher:
             return self._version
         with self._lock:
             snapshot = self._recorder.take_snapshot()
-            modules = {*snapshot.own_modules, *snapshot.modules}
-            self._specs |= {name: _read_spec(name) for name in modules - self._specs.keys()}
             if self._snapshot is None or snapshot.own_modules != self._snapshot.own_modules:
-                self._digester = create_digester(snapshot)
+                self._digester = None
+            if self._digester is None:
+                self._specs = {
+                    name: _read_spec(name) for name in (*snapshot.own_modules, *snapshot.modules)
+                } | self._specs
+                # Forked workers are replaced after any change, but only a setting matters to the others.
+                self._digester = create_digester(snapshot, follows_code=self._forks)
             self._digester.ignore(self._own_variables)
             expected = (
                 read_expected(snapshot, self._digester, self._policy) if self._selection is True else None
@@ -146,7 +151,7 @@ class Publisher:
             linecache.checkcache()
             self._specs = {}
             self._own_variables = set()
-            self._digester = Digester(self._digester.scope)
+            self._digester = None
             self._recorder = self._create_recorder()
             return True
 

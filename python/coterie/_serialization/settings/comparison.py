@@ -83,15 +83,16 @@ def record_program(
     return snapshot, expected
 
 
-def create_digester(snapshot: Snapshot) -> Digester:
+def create_digester(snapshot: Snapshot, *, follows_code: bool = True) -> Digester:
     """Return a digester for which the classes of the program's modules are its own, even if they are installed."""
-    return Digester(Scope(frozenset(name.partition(".")[0] for name in snapshot.own_modules)))
+    return Digester(
+        Scope(frozenset(name.partition(".")[0] for name in snapshot.own_modules)), follows_code=follows_code
+    )
 
 
 def read_expected(snapshot: Snapshot, digester: Digester, policy: Policy) -> Expected:
     """Digest the globals of the program's modules."""
-    digests = {name: digester.digest_module(name) for name in snapshot.own_modules if name in sys.modules}
-    return Expected(digests, digester.scope, policy)
+    return Expected(digester.digest_modules(snapshot.own_modules), digester.scope, policy)
 
 
 class _Imported(NamedTuple):

@@ -7,19 +7,17 @@ from __future__ import annotations
 
 import contextlib
 import enum
-import gc
 import hashlib
 import io
 import itertools
 import logging
 import marshal
-import operator
 import os
 import pickle
 import re
 import sys
 import weakref
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Mapping
 from contextvars import ContextVar
 from types import BuiltinFunctionType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any
@@ -40,6 +38,7 @@ from coterie._serialization.settings.values import (
     name_logger,
     read_parts,
 )
+from coterie._serialization.settings.watches import Watch
 from coterie.exceptions import ConfigError
 
 #: The digest of each global of a module. None stands for a global that is not compared. The attributes of the
@@ -119,12 +118,18 @@ def create_refusal(variables: Iterable[Variable], call: str, reason: str = "") -
 
 
 class Digester:
-    """Digests modules again and again. A module of plain data costs little while it holds the same objects."""
+    """Digests modules again and again. A module of plain data costs little while it holds the same objects.
 
-    def __init__(self, scope: Scope | None = None) -> None:
+    Unless it `follows_code`, it may miss that a function, a method or an imported module was replaced.
+    """
+
+    def __init__(self, scope: Scope | None = None, *, follows_code: bool = True) -> None:
         self.scope = scope or Scope()
-        # For each module: its digests, what has read it, and the objects that it held.
-        self._cache: dict[str, tuple[Digests, _Summarizer, list[object]]] = {}
+        self._follows_code = follows_code
+        # For each module of plain data: its digests, and the objects that they were taken from.
+        self._cache: dict[str, tuple[Digests, Watch]] = {}
+        # One watch for all of these, which is much faster than asking each.
+        self._watch: Watch | None = None
         self._ignored: set[Variable] = set()
 
     def ignore(self, variables: Iterable[Variable]) -> None:
@@ -133,19 +138,35 @@ class Digester:
             self._ignored.add((module, key))
             self._cache.pop(module, None)
 
-    def digest_module(self, module: str) -> Digests:
-        """Return the digests of an imported module's globals."""
-        if cached := self._cache.get(module):
-            digests, summarizer, held = cached
-            current = summarizer.list_held()
-            if len(current) == len(held) and all(map(operator.is_, current, held)):
-                return digests
-            del self._cache[module]
+    def digest_modules(self, modules: Iterable[str]) -> dict[str, Digests]:
+        """Return the digests of those of these modules that are imported."""
+        if self._watch is None or self._watch.has_changed():
+            self._cache = {name: each for name, each in self._cache.items() if not each[1].has_changed()}
+            self._watch = None
+        cache = self._cache
+        digests = {
+            name: cache[name][0] if name in cache else self._read(name)
+            for name in modules
+            if name in sys.modules
+        }
+        self._watch = self._watch or Watch.join(watch for _, watch in cache.values())
+        return digests
+
+    def _read(self, module: str) -> Digests:
         summarizer = _Summarizer(self.scope, module, self._ignored)
         digests = summarizer.digest_globals(None)
         if summarizer.is_plain:
-            self._cache[module] = digests, summarizer, summarizer.list_held()
+            watch = Watch(summarizer.containers)
+            watch.add_names(sys.modules, [module])
+            for namespace in summarizer.namespaces:
+                watch.add_namespace(namespace, self._is_watched)
+            self._cache[module] = digests, watch
+            self._watch = None
         return digests
+
+    def _is_watched(self, name: str, value: Any) -> bool:
+        is_code = type(value) is ModuleType or (type(value) is FunctionType and value.__name__ == name)
+        return not str(name).startswith("__") and (self._follows_code or not is_code)
 
 
 class _Summarizer:
@@ -155,9 +176,9 @@ class _Summarizer:
         self._scope = scope
         self._ignored = ignored
         self._module = module
-        #: The containers that were read, and whether nothing can change unless the objects in one of them do.
-        self.containers: list[Any] = [vars(sys.modules[module])]
-        self._dicts: list[dict[Any, Any]] = []
+        #: What was read, and whether nothing can change unless the objects in one of these do.
+        self.namespaces: list[Mapping[str, Any]] = [vars(sys.modules[module])]
+        self.containers: list[Any] = []
         self.is_plain = True
         # The objects of the current global, numbered so that a cycle ends. This also keeps their addresses unique.
         self._seen: dict[int, tuple[object, object]] = {}
@@ -165,16 +186,8 @@ class _Summarizer:
         self._variables: dict[str, Any] = {}
         self._names: dict[int, str] | None = None
 
-    def list_held(self) -> list[object]:
-        """Return the objects that the containers hold now. The garbage collector omits keys that are text."""
-        held = gc.get_referents(*self.containers)
-        held.append(sys.modules[self._module])
-        for each in self._dicts:
-            held += each
-        return held
-
     def digest_globals(self, names: Iterable[str] | None) -> Digests:
-        variables = self.containers[0].copy()
+        variables = vars(sys.modules[self._module]).copy()
         if names is not None:
             variables = {name: variables[name] for name in names if name in variables}
         self._variables = variables
@@ -212,7 +225,8 @@ class _Summarizer:
         self.is_plain &= is_class
         attributes = self._read_class(value) if is_class else stored_attributes(value)
         methods = {key: each for key, each in attributes.items() if is_class and type(each) is FunctionType}
-        whole = self.digest((name_kind(value), None if is_class else self._find_name(value), methods))
+        parts = {(key, self.digest(each)) for key, each in methods.items()}
+        whole = _hash((name_kind(value), None if is_class else self._find_name(value), parts))
         digests: Digests = {name: _DEFINITION + whole if is_class else whole}
         for attribute in attributes.keys() - methods.keys():
             key = f"{name}.{attribute}"
@@ -274,7 +288,6 @@ class _Summarizer:
         summarize = self._summarize
         # The order of a set differs between processes, and so does that of a dict that was filled from one.
         if isinstance(value, dict):
-            self._dicts.append(value)
             return {(summarize(key), summarize(each)) for key, each in list(dict.items(value))}, "dict"
         if isinstance(value, (set, frozenset)):
             return set(map(summarize, list(value)))
@@ -349,7 +362,7 @@ class _Summarizer:
         """Return the attributes of a class of this module, without what a library's base class has put there."""
         if kind.__module__.replace("__mp_main__", "__main__") != self._module:
             return {}
-        self.containers += gc.get_referents(vars(kind))  # the dict behind the proxy
+        self.namespaces.append(vars(kind))
         is_plain = self._scope.has_bases(kind)
         return {
             name: each
