@@ -75,19 +75,19 @@ def _copier(value: Any, seen: set[int], read_only: bool) -> Callable[[], Any] | 
 def _shallow_copier(value: Any, read_only: bool) -> Callable[[], Any]:
     if read_only:  # calling the class itself would make a plain value
         kind: type = type(value)
-        return functools.partial(type.__call__, read_only_class(kind), value.copy())
+        return functools.partial(type.__call__, read_only_class(kind, guarded_copy), value.copy())
     return value.copy().copy  # type: ignore[no-any-return]
 
 
 def copy_of(value: _T, *, read_only: bool = False) -> _T:
     """Return a deep copy."""
     if read_only:
-        return guarded_copy(value, None)
+        return guarded_copy(value)
     copier = copier_of(value)
     return copy.deepcopy(value) if copier is None else copier()
 
 
-def guarded_copy(value: _T, held: Container[int] | None) -> _T:
+def guarded_copy(value: _T, held: Container[int] | None = None) -> _T:
     """Return a deep copy. The parts whose ids are in `held`, and all within them, are read-only; with None, all are."""
     walk = _Walk(held or ())
     try:
@@ -220,7 +220,7 @@ def _step_for(kind: Any) -> _Step:
 
 
 def _container_step(kind: Any) -> _Step:
-    fill, new, read_only = _FILLS[kind], kind.__new__, read_only_class(kind)
+    fill, new, read_only = _FILLS[kind], kind.__new__, read_only_class(kind, guarded_copy)
 
     def step(walk: _Walk, value: Any, is_held: bool) -> Any:
         result = walk.done[id(value)] = (
@@ -244,7 +244,7 @@ class _InstanceStep:
         self._is_built_in = kind in BUILT_IN
         self._is_model = keeps_class(kind)
         has_subclass = not self._is_model and can_subclass(kind) and not hasattr(kind, "_coterie_read_only")
-        self._subclass = read_only_class(kind) if has_subclass else None
+        self._subclass = read_only_class(kind, guarded_copy) if has_subclass else None
         # Only a subclass can unlock an instance while it fills a cache, so private attributes stay plain without one.
         self._guards_private = has_subclass or not readers_of(kind)
 

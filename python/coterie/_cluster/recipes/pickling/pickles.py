@@ -201,7 +201,7 @@ class _Classes:
         self._imports = imports
         self.unconverted = unconverted
         self._problem = problem
-        self._shapes = json.loads(shapes_in(data) or "{}")
+        self._shapes = json.loads(shapes) if (shapes := shapes_in(data)) else {}
         self.changed = dict[type, Shape]()
         self.keys: dict[int, tuple[object, set[object]]] = {}
         # Classes that are defined in the same module as the shared object's class, keyed by name.

@@ -34,6 +34,9 @@ _CHANGES: Final = """
 _IN_PLACE: Final = "add sub mul truediv floordiv mod pow matmul and or xor lshift rshift"
 _ORDERINGS: Final = ("__lt__", "__le__", "__gt__", "__ge__")
 
+#: Returns a read-only copy of any value.
+Guard = Callable[[Any], object]
+
 _is_unlocked = ContextVar("is_unlocked", default=False)
 # The plain twins of the values that are being compared or printed, by the ids of those values.
 _twins: ContextVar[dict[int, object]] = ContextVar("twins")
@@ -98,8 +101,11 @@ def readers_of(kind: type) -> dict[str, Any]:
 
 
 @functools.cache
-def read_only_class(kind: Any) -> Any:
-    """Return the subclass of `kind` that refuses changes. Calling it, as in ``type(x)(...)``, makes a plain value."""
+def read_only_class(kind: Any, guard: Guard) -> Any:
+    """Return the subclass of `kind` that refuses changes. Calling it, as in ``type(x)(...)``, makes a plain value.
+
+    `guard` is applied to the parts that an instance gains while it is read, such as a default.
+    """
     members: dict[str, object] = {
         "__slots__": (),
         "__module__": __name__,
@@ -108,9 +114,11 @@ def read_only_class(kind: Any) -> Any:
         "__copy__": _plain,
         "__reduce_ex__": _reduce,
     }
-    members |= _changes(kind) | _conversions(kind)
+    members |= _changes(kind, guard) | _conversions(kind)
     members |= {
-        name: _unlocked_reader(member) for name, member in readers_of(kind).items() if name not in members
+        name: _unlocked_reader(member, guard)
+        for name, member in readers_of(kind).items()
+        if name not in members
     }
     if kind not in BUILT_IN:
         members["__new__"] = lambda _, *args, **named: kind.__new__(kind, *args, **named)
@@ -131,7 +139,7 @@ def read_only_class(kind: Any) -> Any:
 # Changes
 
 
-def _changes(kind: Any) -> dict[str, object]:
+def _changes(kind: Any, guard: Guard) -> dict[str, object]:
     """Return the replacements for the methods of a class that change an instance."""
     names = ["__setattr__", "__delattr__"]
     standard = next((base for base in kind.__mro__ if base in BUILT_IN or base in (Counter, UserDict)), None)
@@ -143,7 +151,7 @@ def _changes(kind: Any) -> dict[str, object]:
     if hasattr(standard, "copy") and kind.copy is standard.copy:  # type: ignore[union-attr]
         members["copy"] = _plain
     if getattr(kind, "__missing__", None) is defaultdict.__missing__:
-        members["__missing__"] = _add_default
+        members["__missing__"] = functools.partialmethod(_add_default, guard)
     return members
 
 
@@ -173,17 +181,17 @@ def _unlocked(method: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
-def _unlocked_reader(member: Any) -> Any:
+def _unlocked_reader(member: Any, guard: Guard) -> Any:
     """Return a version of a property or a `reads` method that may fill a cache."""
     if isinstance(member, functools.cached_property):
         return functools.cached_property(_unlocked(member.func))
     if isinstance(member, property):
-        return property(_unlocked_reader(member.__get__), member.fset, member.fdel, member.__doc__)
+        return property(_unlocked_reader(member.__get__, guard), member.fset, member.fdel, member.__doc__)
     call = _unlocked(member)
 
     def read(value: object, /, *args: object, **named: object) -> object:
         result = call(value, *args, **named)
-        return _lock_if_attribute(value, result) if type(result) in BUILT_IN and not result else result
+        return _lock_if_attribute(value, result, guard) if type(result) in BUILT_IN and not result else result
 
     def generate(*args: object, **named: object) -> Generator[object, object, object]:
         send, sent = _unlocked(member(*args, **named).send), None
@@ -205,27 +213,21 @@ def _unlocked_reader(member: Any) -> Any:
     return functools.wraps(member)(generate if inspect.isgeneratorfunction(member) else read)
 
 
-def _lock_if_attribute(value: object, empty: object) -> object:
+def _lock_if_attribute(value: object, empty: object, guard: Guard) -> object:
     """Make an attribute read-only that a reader has just created. An empty container is there to be changed later."""
     for name, part in stored_attributes(value).items():
         if part is empty:
-            object.__setattr__(value, name, locked := _read_only_copy(empty))
+            object.__setattr__(value, name, locked := guard(empty))
             return locked
     return empty
 
 
-def _add_default(mapping: defaultdict[object, object], key: object) -> object:
+def _add_default(mapping: defaultdict[object, object], guard: Guard, key: object) -> object:
     if mapping.default_factory is None:
         raise KeyError(key)
     default = mapping.default_factory()
-    dict.__setitem__(mapping, key, default if _is_unlocked.get() else _read_only_copy(default))
+    dict.__setitem__(mapping, key, default if _is_unlocked.get() else guard(default))
     return mapping[key]
-
-
-def _read_only_copy(value: object) -> object:
-    from coterie._cluster.recipes.pickling.copies import copy_of  # it imports this module
-
-    return copy_of(value, read_only=True)
 
 
 # Comparing, hashing, printing and pickling
