@@ -1,9 +1,9 @@
 """Measures what it costs to give workers the program's current globals.
 
 First a trivial joblib call in a program with few modules and with many: with named settings, the comparison and neither,
-and with loky. One module has a start time and a large memo. Then a notebook's calls that read an array of 1 GB.
+and with loky. One module has a start time and a large memo. Then a notebook's calls that read a large array.
 
-    python benches/bench_settings.py [--modules 600] [--rounds 3]
+    python benches/bench_settings.py [--modules 600] [--rounds 3] [--megabytes 1000]
 
 Each measurement runs in a process of its own, and the contestants take turns. The figures are medians.
 
@@ -69,7 +69,7 @@ def step(x): return module_0.step_0(x)
 
 NOTEBOOK = """
 import time, coterie, numpy
-grid = numpy.ones(125_000_000)
+grid = numpy.ones(MEGABYTES * 125_000)
 def read(at): return grid[at]
 def show(name, call):
     start = time.perf_counter()
@@ -133,12 +133,14 @@ def main() -> None:
     )
     parser.add_argument("--modules", type=int, default=600)
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--megabytes", type=int, default=1000, help="the size of the notebook's array")
     arguments = parser.parse_args()
     for modules in (2, arguments.modules):
         compare_backends(modules, arguments.rounds)
-    print("a notebook with an array of 1 GB", flush=True)
+    print(f"a notebook with an array of {arguments.megabytes} MB", flush=True)
+    cell = f"MEGABYTES = {arguments.megabytes}{NOTEBOOK}"
     subprocess.run(
-        [sys.executable, "-m", "IPython", "--HistoryManager.enabled=False", "-c", NOTEBOOK], check=True
+        [sys.executable, "-m", "IPython", "--HistoryManager.enabled=False", "-c", cell], check=True
     )
 
 

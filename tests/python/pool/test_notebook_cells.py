@@ -107,6 +107,24 @@ with coterie.Pool(1) as pool:
     assert run_cells(tmp_path, definitions, sweep) == ""
 
 
+@pytest.mark.unix("fork")
+def test_a_pool_works_after_ctrl_c_has_ended_the_comparison_of_a_large_global(tmp_path: Path) -> None:
+    definitions = "grid = np.zeros(3_000_000)\ndef look(_): return grid.ctypes.data"
+    calls = """
+from unittest import mock
+pool = coterie.Pool(1, maxtasksperchild=1)
+starter = pool._runtime.starter
+starter.workers()
+with mock.patch.object(starter, "_read_reply", side_effect=KeyboardInterrupt):
+    try: pool.map(look, [0])
+    except KeyboardInterrupt: pass
+    else: assert False
+assert pool.map(look, range(3), 1) == [look(0)] * 3
+assert {each.exitcode for each in starter.workers()} <= {0, None}
+"""
+    assert run_cells(tmp_path, definitions, calls) == ""
+
+
 def test_every_kind_of_call_sees_a_sweep_and_tasks_keep_their_state(tmp_path: Path) -> None:
     definitions = """
 loads = 0

@@ -69,9 +69,11 @@ class Sender:
         try:
             pickled = self._dump((value, attributes, value() if has_result else None))
         except Exception as error:
+            is_deep = any(type(each) is RecursionError for each in (error, error.__cause__))
+            cause = "it is nested too deeply" if is_deep else f"of an object of {name_kind(self._last)}"
             raise ConfigError(
-                f"the setting {self._module}.{name} cannot be pickled, because of an object of "
-                f"{name_kind(self._last)}: name only globals that hold data, and let each worker create the others"
+                f"the setting {self._module}.{name} cannot be pickled, because {cause}: "
+                "name only globals that hold data, and let each worker create the others"
             ) from error
         if not callable(value):
             self._earlier.setdefault(id(value), name)
