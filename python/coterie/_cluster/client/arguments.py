@@ -56,10 +56,10 @@ applying = _Applying()
 
 
 def check_not_applying() -> None:
-    """Refuse a request from a shared object's method, because every process that applies the call would repeat it."""
+    """Refuse a request from a shared object's method, which may run more than once."""
     if applying.name:
         raise RequestError(
-            f"{applying.name} must not use the cluster, because every process that has the object calls it: return what is to be done, and let the caller do it"
+            f"{applying.name} must not use the cluster, because it may run more than once: return what is to be done, and let the caller do it"
         )
 
 

@@ -516,8 +516,9 @@ class Client(BaseClient):
             own code, and skips those that it cannot read. It does not run calls of a later `version`, or calls of your
             methods that would have to run before `migrate`.
         check_methods
-            Whether a call raises `ConfigError` if it changes a public attribute of the class that holds a number, a
-            list, a dict or a set, because that change would be lost. Pass False if the attribute is only a cache.
+            Whether a call raises `ConfigError` if it changes a public class attribute that holds a number, a string, a
+            list, a dict or a set, or counts in a private one, because that change would be lost. This covers the
+            program's classes in the state, too. Pass False if the attribute is only a cache.
 
         Returns
         -------

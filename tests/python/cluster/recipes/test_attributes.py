@@ -48,6 +48,7 @@ class Basket:
     def __init__(self):
         self.items = [2, 1]
         self.put, self.push = self.add, self.items.append
+        self.trigger = functools.partial(self.add)
 
     def __getattr__(self, name):
         if name not in ("append", "index"):
@@ -86,7 +87,7 @@ class Basket:
         raise ValueError(self.items)
 
 
-@pytest.mark.parametrize("name", ["put", "push", "append", "adder"])
+@pytest.mark.parametrize("name", ["put", "push", "append", "adder", "trigger"])
 def test_a_change_through_a_bound_method_in_an_attribute_is_refused(client, name):
     basket = client.object("basket", Basket)
     with pytest.raises(coterie.ConfigError, match=f"{name} is no method"):
@@ -166,7 +167,7 @@ class Line:
     size = 0
 class Base:
     last = _last = 0
-    is_ready, rates = False, dict()
+    is_ready, rates, phase = False, dict(), "open"
     groups, large = dict(a=[1]), [*range(1000)]
 class Orders(Base):
     def __init__(self):
@@ -194,7 +195,7 @@ def test_an_assignment_to_a_class_attribute_is_refused(client, release, owner, c
         "self.last = Orders.last + 1",
         "self.line.size += type(self).last; self.last = 1",
         "Orders._cache = self.last = 1",
-        "Orders._last += 1; self.last = 1",
+        "Orders._last = 7; self.last = 1",
         "if not Orders.is_ready: Orders.rates = {0: 1}; Orders.is_ready = self.last = True",
         "if not hasattr(self, 'table'): type(self).table = [1]; self.last = self.table[0]",
         "Orders.table = getattr(Orders, 'table', None) or [1]; self.last = 1",
@@ -217,6 +218,16 @@ def test_a_change_inside_a_class_attribute_is_refused_each_time(client, release,
         with pytest.raises(coterie.ConfigError, match="which is not stored"):
             orders.add()
     assert (orders.line.size, app.Base.rates, app.Base.groups) == (0, {}, {"a": [1]})
+
+
+@pytest.mark.parametrize(
+    "statement", ["Orders._last += 1", "Line.size += 1", "type(self.line).size += 1", "Base.phase = 'done'"]
+)
+def test_a_private_counter_a_string_and_the_class_of_a_part_are_checked_too(client, release, statement):
+    orders = client.object("orders", release(ORDERS.format(f"self.done = True; {statement}")).Orders)
+    with pytest.raises(coterie.ConfigError, match="which is not stored"):
+        orders.add()
+    assert not hasattr(orders, "done")
 
 
 def test_a_table_that_was_built_lazily_may_change(client, release):

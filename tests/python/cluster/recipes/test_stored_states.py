@@ -2,6 +2,7 @@
 
 import asyncio
 import collections
+import contextlib
 import contextvars
 import dataclasses
 import enum
@@ -189,6 +190,7 @@ class Unloadable:
     [
         ("self.lock = threading.Lock()", "cannot be stored"),
         ("self.value = Unloadable()", "cannot be read again"),
+        ("self.value = object()", "would not stay the same object"),
     ],
 )
 def test_a_state_that_cannot_be_stored_or_loaded_changes_nothing(connect, statement, message):
@@ -196,6 +198,41 @@ def test_a_state_that_cannot_be_stored_or_loaded_changes_nothing(connect, statem
     with pytest.raises(coterie.ConfigError, match=message):
         shop.run(f"self.count += 100; {statement}")
     assert (shop.count, shop.add(), connect().object("shop", Shop).count) == (0, 1, 1)
+
+
+EMPTY = object()
+
+
+class Theater:
+    SOLD = object()
+
+    def __init__(self):
+        self.seats = [EMPTY] * 2
+
+    def sell(self):
+        number = self.seats.index(EMPTY)
+        self.seats[number] = self.SOLD
+        return number
+
+    @contextlib.contextmanager
+    def closed(self):
+        yield
+
+    def close(self):
+        self.seats.clear()
+        return self.closed()
+
+
+def test_a_sentinel_of_the_module_or_the_class_stays_the_same_object(connect):
+    assert connect().object("theater", Theater).sell() == 0
+    assert connect().object("theater", Theater).seats == [Theater.SOLD, EMPTY]
+
+
+def test_a_call_whose_result_cannot_be_copied_changes_nothing(connect):
+    theater = connect().object("theater", Theater)
+    with pytest.raises(coterie.ConfigError, match=r"result of Theater\.close cannot be copied"):
+        theater.close()
+    assert len(theater.seats) == 2
 
 
 class Cached:

@@ -47,13 +47,29 @@ class RefusedError(Exception):
         self.error = error
 
 
+class _CachedError(Exception):
+    """A call has changed a private class attribute. It is a cache if the call leaves it alone the next time."""
+
+
 def attempt(replica: Replica, base: Base, calls: Sequence[Unsent]) -> tuple[list[Outcome], Change | None]:
     """Run calls in order. Return their outcomes, and the new state if it differs. Raise `RefusedError` otherwise."""
+    try:
+        return _attempt(replica, base, calls, may_fill_caches=True)
+    except _CachedError:
+        return _attempt(replica, base, calls, may_fill_caches=False)
+
+
+def _attempt(
+    replica: Replica, base: Base, calls: Sequence[Unsent], *, may_fill_caches: bool
+) -> tuple[list[Outcome], Change | None]:
     codec = replica.codec
     try:
         state = codec.checked(base.data)
         before = codec.saved(state, for_patches=True) if len(base.data) <= _EXACT_BYTES_MAX else base.data
-        outcomes = [call.context.run(_run, replica, state, call.command) for call in calls]
+        outcomes = [
+            call.context.run(_run, replica, state, call.command, may_fill_caches=may_fill_caches)
+            for call in calls
+        ]
         data = codec.saved(state, for_patches=True)
         patch = b"" if data == before else _coterie.patch_between(base.data, data, PART)
         if patch == b"":
@@ -64,18 +80,27 @@ def attempt(replica: Replica, base: Base, calls: Sequence[Unsent]) -> tuple[list
         raise RefusedError(error) from None
 
 
-def _run(replica: Replica, state: object, command: bytes) -> Outcome:
+def _run(replica: Replica, state: object, command: bytes, *, may_fill_caches: bool) -> Outcome:
     call = replica.codec.loads(command, replica.kind)
-    attributes = class_attributes_of(replica.kind) if replica.checks_methods else []
+    method = f"{replica.kind.__name__}.{call[0]}"
+    attributes = class_attributes_of(replica.kind, replica.codec.classes) if replica.checks_methods else []
     outcome = replica.run(state, call)
-    if changed := [each for each in attributes if each.has_changed()]:
-        for each in changed:
-            each.restore()
-        raise ConfigError(
-            f"{replica.kind.__name__}.{call[0]} changes the class attribute {changed[0].name!r}, which is not stored: "
-            "set it in __init__. If it is only a cache, open the object with check_methods=False"
-        )
     # Ctrl-C, or the `SystemExit` of a signal handler, may have stopped the method anywhere.
     if outcome.error is not None and not isinstance(outcome.error, Exception):
         raise RefusedError(outcome.error)
-    return replica.answer(state, call, outcome)
+    if changed := [each for each in attributes if each.has_changed()]:
+        if may_fill_caches and all(each.name.startswith("_") for each in changed):
+            raise _CachedError
+        # The classes of parts are left as they are, because other threads may be creating instances of them.
+        for each in changed:
+            if issubclass(replica.kind, each.owner):
+                each.restore()
+        raise ConfigError(
+            f"{method} changes the class attribute {changed[0].name!r}, which is not stored: keep it in the shared "
+            "object, and set it in __init__. If it is only a cache, open the object with check_methods=False"
+        )
+    answer = replica.answer(state, call, outcome)
+    if answer.error is not outcome.error:
+        message = f"the result of {method} cannot be copied ({answer.error}): return plain data"
+        raise ConfigError(message) from answer.error
+    return answer

@@ -1,11 +1,15 @@
-"""Notices that a method has changed a public attribute of its class. Only instances are stored, so that would be lost."""
+"""Notices that a method has changed an attribute of a class. Only instances are stored, so that would be lost."""
 
 from __future__ import annotations
 
 import functools
 from collections import deque
+from collections.abc import Iterable
+from enum import Enum
 from numbers import Number
 from typing import Any, Final, NamedTuple
+
+from coterie._base.inspection.origins import is_user_code
 
 _CONTAINERS: Final = (list, dict, set, deque)
 # Of one attribute, at most this many elements are compared. Beyond them, only the lengths of containers are.
@@ -23,7 +27,7 @@ class ClassAttribute:
     """The value that a class attribute has before a call."""
 
     def __init__(self, owner: type, name: str) -> None:
-        self._owner = owner
+        self.owner = owner
         self.name = name
         self._value = getattr(owner, name, None)
         self._is_inherited = name not in vars(owner)
@@ -40,29 +44,35 @@ class ClassAttribute:
                 containers += [each for each in _elements(container) if isinstance(each, _CONTAINERS)]
 
     def has_changed(self) -> bool:
-        """Return whether the attribute has another value now. An empty container may be replaced, as a lazy table is."""
+        """Return whether the attribute has another value now. An empty container or text may be replaced, as a lazy one is."""
         if any(map(_differs, self._contents)):
             return True
-        value = getattr(self._owner, self.name, None)
-        if value is self._value or (self._contents and not self._value):
+        value = getattr(self.owner, self.name, None)
+        if value is self._value or not (self._value or isinstance(self._value, Number)):
             return False
         return not (type(value) is type(self._value) and _is_equal(value, self._value))
 
     def restore(self) -> None:
         """Undo the change. Otherwise the same call would seem to change nothing the next time."""
         if not self._is_inherited:
-            setattr(self._owner, self.name, self._value)
-        elif self.name in vars(self._owner):
-            delattr(self._owner, self.name)
+            setattr(self.owner, self.name, self._value)
+        elif self.name in vars(self.owner):
+            delattr(self.owner, self.name)
         for container, _, copy in filter(_differs, self._contents):
             if copy is not None:
                 container.clear()
                 (container.extend if isinstance(container, list | deque) else container.update)(copy)
 
 
-def class_attributes_of(kind: type) -> list[ClassAttribute]:
-    """Return the present values of the public numbers and containers of a class and its bases."""
-    return [ClassAttribute(owner, name) for owner, name in checked_names(kind)]
+def class_attributes_of(shared: type, parts: Iterable[type]) -> list[ClassAttribute]:
+    """Return the present values of the attributes of a shared object's class, and of the classes of its parts."""
+    kinds = [shared, *(kind for kind in parts if kind is not shared and _is_own(kind, shared.__module__))]
+    return [ClassAttribute(owner, name) for kind in kinds for owner, name in checked_names(kind)]
+
+
+@functools.cache
+def _is_own(kind: type, module: str) -> bool:
+    return (kind.__module__ == module or is_user_code(kind)) and not issubclass(kind, Enum)
 
 
 @functools.cache
@@ -72,7 +82,7 @@ def checked_names(kind: type) -> list[tuple[type, str]]:
         (owner, name)
         for owner in kind.__mro__
         for name in dir(owner)
-        if not name.startswith("_") and _is_data(_inherited(owner, name))
+        if _is_checked(name, _inherited(owner, name))
     ]
 
 
@@ -81,9 +91,12 @@ def _inherited(kind: type, name: str) -> object:
     return next((vars(base)[name] for base in kind.__mro__ if name in vars(base)), None)
 
 
-def _is_data(value: object) -> bool:
+def _is_checked(name: str, value: object) -> bool:
+    # Private attributes are taken for caches, except that an integer may be a counter.
+    if name.startswith("_"):
+        return type(value) is int and not name.endswith("__")
     # A flag usually says that a lazy attribute has been built.
-    return isinstance(value, (Number, *_CONTAINERS)) and not isinstance(value, bool)
+    return isinstance(value, (Number, str, *_CONTAINERS)) and not isinstance(value, bool)
 
 
 def _elements(container: Any) -> Any:

@@ -46,6 +46,8 @@ class Codec:
             self.loads = pickles.loads_number
         #: Whether the state may contain values that this process cannot read.
         self.is_partial = False
+        #: The classes that the state has had so far.
+        self.classes = {kind}
 
     def kind_name(self, *, has_state: bool = False) -> str:
         """Return the settings on which all processes must agree: the codec and, for built-in classes, the class."""
@@ -57,12 +59,14 @@ class Codec:
 
     def saved(self, state: object, *, for_patches: bool = False) -> bytes:
         """Return a state as bytes."""
-        dumps = pickles.dumps_state if for_patches and self.name == "pickle" else self.dumps
         try:
-            return dumps(state, self.kind)
+            if for_patches and self.name == "pickle":
+                return pickles.dumps_state(state, self.kind, self.classes)
+            return self.dumps(state, self.kind)
         except Exception as error:
+            remedy = ". Use another value, or leave it out in __getstate__" if self.name == "pickle" else ""
             raise ConfigError(
-                f"a {self.kind.__name__} cannot be shared, because it cannot be stored: {error}"
+                f"a {self.kind.__name__} cannot be shared, because it cannot be stored: {error}{remedy}"
             ) from error
 
     def checked(self, data: bytes) -> object:

@@ -16,7 +16,7 @@ from coterie.exceptions import ConfigError
 
 #: A sentinel that is used in place of a method's result when the method returns the whole state.
 WHOLE: Final = object()
-_ROUTINES: Final = (FunctionType, MethodType, BuiltinMethodType)
+_ROUTINES: Final = (FunctionType, MethodType, BuiltinMethodType, functools.partial)
 # The methods of built-in containers that remove the value that they return, and those that leave it in place.
 _REMOVING: Final = frozenset({"pop", "popitem", "popleft"})
 _LOOKING_UP: Final = frozenset({"__getitem__", "__missing__", "get", "setdefault"})
@@ -45,8 +45,8 @@ def for_caller(value: object, state: object, name: str, args: Arguments, held_id
     if isinstance(value, _ROUTINES):
         function = detached(value, state)
         # A bound method that comes from an attribute or a property could be mistaken for a method of the shared object.
-        is_disguised = owner_of(function) is not None and not is_method(kind, name)
-        return read_only(function, name) if is_disguised else function
+        is_bound = owner_of(function) is not None or isinstance(function, functools.partial)
+        return read_only(function, name) if is_bound and not is_method(kind, name) else function
     if not _is_lazy(result_kind):
         return guarded_copy(value, _held(value, kind, name, args, held_ids))
     # Copy the items now. Otherwise an iterator or a view would read the state later, while other calls change it.
@@ -130,12 +130,13 @@ def detached(function: Callable[..., object], state: object) -> Callable[..., ob
 
 
 def read_only(method: Any, name: str) -> Callable[..., object]:
-    """Wrap a method that is bound to a copy, so that it raises an exception if it changes the copy."""
-    before = _contents(method.__self__)
+    """Wrap a method or a partial that is bound to a copy, so that it raises an exception if it changes the copy."""
+    owner = getattr(method, "__self__", method)
+    before = _contents(owner)
 
     def call(*args: object, **named: object) -> object:
         result = method(*args, **named)
-        if _contents(method.__self__) != before:
+        if _contents(owner) != before:
             raise ConfigError(
                 f"{name} is no method of the shared object's class, so its change is not stored: define it in the class"
             )

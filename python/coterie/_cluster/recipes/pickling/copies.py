@@ -206,7 +206,7 @@ _Step = Callable[[_Walk, Any, bool], Any]
 @functools.cache
 def _step_for(kind: Any) -> _Step:
     """Return the function that copies the instances of a class in a walk."""
-    if kind in (date, datetime, time, timedelta):
+    if kind in (date, datetime, time, timedelta, object):  # a bare object is a sentinel
         return _Walk.same
     if is_array(kind):
         return _Walk.array

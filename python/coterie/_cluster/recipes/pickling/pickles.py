@@ -37,6 +37,7 @@ _T = TypeVar("_T")
 
 # The types whose ordinary pickle differs between processes.
 _SPECIAL: Final = (type, set, frozenset)
+_PLAIN: Final = IMMUTABLE | {dict, list, tuple}
 _SORTABLE: Final = frozenset({bytes, date, datetime, float, int, str, UUID})
 
 
@@ -61,12 +62,18 @@ class _Pickler(_StorePickler):
 
     def persistent_id(self, value: object) -> object:
         if not isinstance(value, type):
-            return None
+            return self._name_of_sentinel(value) if type(value) is object else None
         name = "" if value is self._kind else value.__qualname__
         is_in_same_module = value.__module__ == self._kind.__module__
         if shape := shape_of(value):
             self.shapes[name if is_in_same_module else f"{value.__module__}:{name}"] = shape
         return name if is_in_same_module else None
+
+    def _name_of_sentinel(self, sentinel: object) -> str | None:
+        """Return the name of an ``object()`` in the class or its module. A copy would not be the same object."""
+        module = getattr(sys.modules.get(self._kind.__module__), "__dict__", {})
+        members = {f"{self._kind.__qualname__}.{name}": each for name, each in vars(self._kind).items()}
+        return next((name for name, each in (module | members).items() if each is sentinel), None)
 
     def reducer_override(self, value: object) -> Any:
         return reduced_by_name(value) if isinstance(value, Enum) else super().reducer_override(value)
@@ -89,12 +96,20 @@ class _StatePickler(_Pickler):
         super().__init__(stream, kind)
         # Pickle's memo then gives one set for all references to it.
         self._sets: dict[int, _SortedSet | None] = {}
+        self.classes: set[type] = set()
 
     def persistent_id(self, value: Any) -> object:
-        if not isinstance(value, _SPECIAL):
+        if type(value) in _PLAIN:
             return None
-        if isinstance(value, type) or type(value) not in (set, frozenset):
-            return super().persistent_id(value)
+        if isinstance(value, type):
+            self.classes.add(value)
+        if type(value) is not set and type(value) is not frozenset:
+            name = super().persistent_id(value)
+            if name is None and type(value) is object:
+                raise TypeError(
+                    "a stored object() would not stay the same object, unless it is a global of the class's module"
+                )
+            return name
         if id(value) not in self._sets:
             self._sets[id(value)] = _sorted_set(value)
         return self._sets[id(value)]
@@ -322,16 +337,14 @@ def dumps(value: Any, kind: type) -> bytes:
     if type(value) is tuple and IMMUTABLE.issuperset(map(type, (*value[1], *value[2].values()))):
         # For a call with plain arguments, the standard pickler gives the same result much faster.
         return pickle.dumps(value)
-    return _dumped(_Pickler, value, kind)
+    (pickler := _Pickler(stream := io.BytesIO(), kind)).dump(value)
+    return with_shapes(stream.getvalue(), pickler.shapes)
 
 
-def dumps_state(state: object, kind: type) -> bytes:
-    """Return a state as `dumps` does, in bytes that suit patches. Earlier releases cannot read them."""
-    return _dumped(_StatePickler, state, kind)
-
-
-def _dumped(pickler_type: type[_Pickler], value: object, kind: type) -> bytes:
-    (pickler := pickler_type(stream := io.BytesIO(), kind)).dump(value)
+def dumps_state(state: object, kind: type, classes: set[type]) -> bytes:
+    """Return a state in bytes that suit patches, and that earlier releases cannot read. Add its classes to `classes`."""
+    (pickler := _StatePickler(stream := io.BytesIO(), kind)).dump(state)
+    classes |= pickler.classes
     return with_shapes(stream.getvalue(), pickler.shapes)
 
 
