@@ -181,6 +181,26 @@ print(job.result())
     assert output_of("-c", program, cwd=tmp_path, env=variables) == "[2, True, False]\n"
 
 
+def test_a_joblib_call_sees_the_settings_that_it_names(tmp_path):
+    (tmp_path / "shop").mkdir()
+    (tmp_path / "shop/config.py").write_text("RATE = 1")
+    (tmp_path / "shop/flags.py").write_text("DRY_RUN = VERBOSE = False")
+    (tmp_path / "shop/__init__.py").write_text("""
+from shop import config, flags
+def price(order):
+    return [order * config.RATE, flags.DRY_RUN, flags.VERBOSE]
+""")
+    program = f"""
+import coterie.joblib, joblib
+from shop import config, flags, price
+coterie.joblib.register()
+config.RATE, flags.DRY_RUN, flags.VERBOSE, orders = 2, True, True, [3]
+{read_block("docs/pool.md", "shop.flags.DRY_RUN")}
+print(prices)
+"""
+    assert output_of("-c", program, cwd=tmp_path) == "[[6, True, False]]\n"
+
+
 def test_each_run_gets_new_stock_and_a_new_mock(tmp_path):
     (tmp_path / "shop.py").write_text("""
 def send_mail():
