@@ -1002,7 +1002,7 @@ def test_the_first_change_continues_from_stored_calls_and_deletes_them(connect: 
 
 @pytest.mark.usefixtures("no_timer")
 def test_stored_calls_whose_result_cannot_be_pickled_still_open_for_reading(connect: Connect) -> None:
-    kind = release(("return self.balance", "self.history = [self.balance, lambda: 0]"))
+    kind = release(("return self.balance", "self.history = [self.balance, lambda: 0] if amount else []"))
     open_in_earlier_release(client := connect(), "account", kind).withdraw(100)
     kill(client)
     account = connect().object("account", kind)
@@ -1010,6 +1010,8 @@ def test_stored_calls_whose_result_cannot_be_pickled_still_open_for_reading(conn
     with pytest.raises(coterie.ConfigError, match="cannot be stored"):
         account.withdraw(1)
     assert open_in_earlier_release(connect(), "account", kind).balance == 900
+    account.withdraw(0)  # it removes the function
+    assert connect().object("account", kind).history == []
 
 
 def test_a_value_that_one_process_cannot_unpickle_fails_alone(

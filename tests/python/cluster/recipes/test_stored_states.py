@@ -235,6 +235,25 @@ def test_a_call_whose_result_cannot_be_copied_changes_nothing(connect):
     assert len(theater.seats) == 2
 
 
+class Ticket:
+    count = 0
+
+    def __init__(self):
+        Ticket.count += 1
+
+
+def test_the_first_instance_of_a_class_that_counts_is_refused(connect):
+    with pytest.raises(coterie.ConfigError, match="class attribute 'count'"):
+        connect().object("shop", Shop).run("self.events.append(Ticket())")
+
+
+def test_a_class_attribute_that_another_thread_changes_refuses_no_call(connect, hooks):
+    shop = connect().object("shop", Shop)
+    shop.add(Ticket())
+    hooks.extend([in_thread(Ticket)] * 2)
+    assert shop.add() == 2
+
+
 class Cached:
     def __init__(self):
         self.count, self.cache = 0, None
@@ -402,8 +421,9 @@ def test_a_large_state_logs_its_cost_once_and_can_be_replaced_whole(connect, cap
     eventually(lambda: sum(len(entry.value) for entry in client.kv.range(PREFIX)) < 4_100_000)
 
 
-def test_references_to_one_set_stay_references_to_one_set(connect):
-    shop = connect().object("shop", Shop)
+@pytest.mark.parametrize("codec", ["pickle", "json"])
+def test_references_to_one_set_stay_references_to_one_set(connect, codec):
+    shop = connect().object("shop", Shop, codec=codec)
     shop.run("self.same = self.tags; self.frozen = frozenset('ab')")
     shop.run("self.same.add('new')")
     assert (shop.tags, shop.frozen, type(shop.frozen)) == ({"new"}, {"a", "b"}, frozenset)

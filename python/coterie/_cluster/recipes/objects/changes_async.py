@@ -9,7 +9,8 @@ from typing import Self
 
 from coterie._base.interrupts import Uninterrupted
 from coterie._cluster.client.arguments import check_not_applying
-from coterie._cluster.client.tasks import try_spawn
+from coterie._cluster.client.tasks import sleep, try_spawn
+from coterie._cluster.client.values import RawEvent
 from coterie._cluster.recipes.objects.attempts import Base, Change, RefusedError, attempt
 from coterie._cluster.recipes.objects.calls_async import ObjectFollower
 from coterie._cluster.recipes.objects.errors import log as logger
@@ -21,6 +22,8 @@ from coterie.exceptions import AuthError, CoterieError, QuotaError, UnknownOutco
 
 # The size in bytes above which the cost of a call is logged.
 _LARGE = 1_000_000
+# The seconds for which a process collects events while it waits for its turn.
+_EVENT_INTERVAL = 0.004
 
 
 class StateFollower(ObjectFollower):
@@ -173,6 +176,13 @@ class StateFollower(ObjectFollower):
             logger.warning(message, self.replica.name, size / 1e6, 1000 * seconds)
 
     # Taking turns
+
+    async def handle(self, batch: list[RawEvent] | None, failure: CoterieError | None) -> bool:
+        goes_on = await super().handle(batch, failure)
+        # If all waiting processes woke up for each change, they would take the CPUs from the one that makes it.
+        if goes_on and self.log.turns.is_far_back():
+            await sleep(_EVENT_INTERVAL)
+        return goes_on
 
     async def _wait_for_turn(self, seconds: float) -> None:
         """Wait until the copy is current, and this process may write. `seconds` is how long its attempt has taken."""

@@ -10,7 +10,8 @@ from typing import Self
 
 from coterie._base.interrupts import Uninterrupted
 from coterie._cluster.client.arguments import check_not_applying
-from coterie._cluster.client.threads import try_spawn
+from coterie._cluster.client.threads import sleep, try_spawn
+from coterie._cluster.client.values import RawEvent
 from coterie._cluster.recipes.objects.attempts import Base, Change, RefusedError, attempt
 from coterie._cluster.recipes.objects.calls_sync import ObjectFollower
 from coterie._cluster.recipes.objects.errors import log as logger
@@ -22,6 +23,8 @@ from coterie.exceptions import AuthError, CoterieError, QuotaError, UnknownOutco
 
 # The size in bytes above which the cost of a call is logged.
 _LARGE = 1_000_000
+# The seconds for which a process collects events while it waits for its turn.
+_EVENT_INTERVAL = 0.004
 
 
 class StateFollower(ObjectFollower):
@@ -174,6 +177,13 @@ class StateFollower(ObjectFollower):
             logger.warning(message, self.replica.name, size / 1e6, 1000 * seconds)
 
     # Taking turns
+
+    def handle(self, batch: list[RawEvent] | None, failure: CoterieError | None) -> bool:
+        goes_on = super().handle(batch, failure)
+        # If all waiting processes woke up for each change, they would take the CPUs from the one that makes it.
+        if goes_on and self.log.turns.is_far_back():
+            sleep(_EVENT_INTERVAL)
+        return goes_on
 
     def _wait_for_turn(self, seconds: float) -> None:
         """Wait until the copy is current, and this process may write. `seconds` is how long its attempt has taken."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 from collections import deque
 from collections.abc import Iterable
@@ -68,6 +69,13 @@ def class_attributes_of(shared: type, parts: Iterable[type]) -> list[ClassAttrib
     """Return the present values of the attributes of a shared object's class, and of the classes of its parts."""
     kinds = [shared, *(kind for kind in parts if kind is not shared and _is_own(kind, shared.__module__))]
     return [ClassAttribute(owner, name) for kind in kinds for owner, name in checked_names(kind)]
+
+
+def may_count(kind: type) -> bool:
+    """Return whether a class has an integer that is not just the default of a field."""
+    fields = [each.name for each in dataclasses.fields(kind)] if dataclasses.is_dataclass(kind) else []
+    names = checked_names(kind) if _is_own(kind, "") else []
+    return any(type(_inherited(owner, name)) is int and name not in fields for owner, name in names)
 
 
 @functools.cache

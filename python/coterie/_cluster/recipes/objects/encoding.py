@@ -60,9 +60,11 @@ class Codec:
     def saved(self, state: object, *, for_patches: bool = False) -> bytes:
         """Return a state as bytes."""
         try:
-            if for_patches and self.name == "pickle":
-                return pickles.dumps_state(state, self.kind, self.classes)
-            return self.dumps(state, self.kind)
+            if not for_patches:
+                return self.dumps(state, self.kind)
+            if self.name == "json":
+                return plain.dumps_state(state, self.kind)
+            return pickles.dumps_state(state, self.kind, self.classes)
         except Exception as error:
             remedy = ". Use another value, or leave it out in __getstate__" if self.name == "pickle" else ""
             raise ConfigError(

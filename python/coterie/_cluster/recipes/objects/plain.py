@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import Any
 
 _AS_IT_IS = (type(None), bool, int, float, str)
@@ -23,39 +23,74 @@ _MAKERS: dict[str, Callable[[Any], object]] = {
 
 def dumps(value: object, kind: type) -> bytes:
     """Return a value as JSON. It may contain plain data, and objects of the class `kind`."""
-    return json.dumps(_encoded(value, kind), separators=(",", ":")).encode()
+    return json.dumps(_Encoder(kind).encoded(value), separators=(",", ":")).encode()
+
+
+def dumps_state(state: object, kind: type) -> bytes:
+    """Do as `dumps` does, and let two references to one container stay that. Earlier releases cannot read the result."""
+    (first := _Encoder(kind)).encoded(state)
+    return json.dumps(_Encoder(kind, first.repeated).encoded(state), separators=(",", ":")).encode()
 
 
 def loads(data: bytes, kind: type) -> object:
     """Return the value for its JSON."""
-    return json.loads(data, object_hook=lambda members: _decoded(members, kind))
+    shared: dict[int, object] = {}
+    return json.loads(data, object_hook=lambda members: _decoded(members, kind, shared))
 
 
-def _encoded(value: Any, kind: type) -> object:
-    # Only exact types are supported, because an instance of a subclass would be decoded as its base class.
-    value_type = value.__class__  # unlike `type`, this is the plain class of a read-only value
-    if value_type in _AS_IT_IS:
-        return value
-    # JSON would turn non-string keys into strings, and a key that starts with "$" could be mistaken for a type marker.
-    if value_type is dict and all(type(key) is str and key[:1] != "$" for key in value):
-        return {key: _encoded(each, kind) for key, each in value.items()}
-    if value_type is dict:
-        return {"$dict": [[_encoded(key, kind), _encoded(each, kind)] for key, each in value.items()]}
-    if value_type is bytes:
-        return {"$bytes": value.hex()}
-    if value_type in (list, tuple, set, frozenset):
-        parts = [_encoded(each, kind) for each in value]
-        return parts if value_type is list else {f"${value_type.__name__}": parts}
-    # Reject subclasses of the containers below, because `vars` does not include their elements.
-    if value_type is kind and not isinstance(value, (list, set, deque, bytearray)):
-        return {"$object": _encoded(dict(value) if isinstance(value, dict) else vars(value), kind)}
-    raise TypeError(f"JSON cannot represent a {value_type.__name__}: use codec='pickle'")
+class _Encoder:
+    """Converts values to JSON's types. The containers with the ids `shared` are written once, and then referred to."""
+
+    def __init__(self, kind: type, shared: Container[int] = ()) -> None:
+        self._kind = kind
+        self._shared = shared
+        self._numbers: dict[int, int] = {}
+        self._seen: set[int] = set()
+        #: The ids of the mutable containers that have occurred more than once.
+        self.repeated: set[int] = set()
+
+    def encoded(self, value: object) -> object:
+        # Only exact types are supported, because an instance of a subclass would be decoded as its base class.
+        if value.__class__ in _AS_IT_IS:  # unlike `type`, this is the plain class of a read-only value
+            return value
+        if isinstance(value, list | dict | set):
+            (self.repeated if id(value) in self._seen else self._seen).add(id(value))
+        if id(value) not in self._shared:
+            return self._contents(value)
+        if id(value) in self._numbers:
+            return {"$same": self._numbers[id(value)]}
+        self._numbers[id(value)] = len(self._numbers)
+        return {"$shared": [self._numbers[id(value)], self._contents(value)]}
+
+    def _contents(self, value: Any) -> object:
+        value_type = value.__class__
+        if value_type is dict:
+            return self._items(value)
+        if value_type is bytes:
+            return {"$bytes": value.hex()}
+        if value_type in (list, tuple, set, frozenset):
+            parts = [*map(self.encoded, value)]
+            return parts if value_type is list else {f"${value_type.__name__}": parts}
+        # Reject subclasses of the containers below, because `vars` does not include their elements.
+        if value_type is self._kind and not isinstance(value, (list, set, deque, bytearray)):
+            return {"$object": self._items(value if isinstance(value, dict) else vars(value))}
+        raise TypeError(f"JSON cannot represent a {value_type.__name__}: convert it, or use codec='pickle'")
+
+    def _items(self, items: dict[Any, Any]) -> object:
+        # JSON would turn other keys into strings, and a key that starts with "$" could be mistaken for a type marker.
+        if all(type(key) is str and key[:1] != "$" for key in items):
+            return {key: self.encoded(each) for key, each in items.items()}
+        return {"$dict": [[self.encoded(key), self.encoded(each)] for key, each in items.items()]}
 
 
-def _decoded(members: dict[str, Any], kind: type) -> object:
+def _decoded(members: dict[str, Any], kind: type, shared: dict[int, object]) -> object:
     name = next(iter(members)) if len(members) == 1 else ""
     if name in _MAKERS:
         return _MAKERS[name](members[name])
+    if name == "$shared":
+        return shared.setdefault(*members[name])
+    if name == "$same":
+        return shared[members[name]]
     if name != "$object":
         return members
     instance = kind.__new__(kind)  # type: ignore[call-overload] # like pickle, this accepts any class

@@ -64,7 +64,7 @@ class Replica:
         #: attribute, only this set shows whether the attribute is new or was deleted by a method.
         self.declared = set(attributes_of(initial))
         # Loading rejects an object that cannot be stored. It also leaves no read-only value that the factory has read.
-        self._initial = self.codec.saved(initial)
+        self._initial = self._saved_initial(initial)
         self.state: Any = self.codec.checked(self._initial)
         if codec == "json" and self.definition.digest(self.state) != self.definition.digest(initial):
             raise ConfigError(
@@ -84,7 +84,13 @@ class Replica:
 
     def has_random_start(self) -> bool:
         """Return whether the factory gives another state each time."""
-        return self.codec.saved(self.definition.factory()) != self._initial
+        return self._saved_initial(self.definition.factory()) != self._initial
+
+    def _saved_initial(self, initial: object) -> bytes:
+        # JSON keeps repeated references only in the form for patches. A pickle in that form would refuse more values.
+        return self.codec.saved(
+            initial, for_patches=self.definition.stores_state and self.codec.name == "json"
+        )
 
     def encode(self, method: str, args: Arguments, named: Keywords) -> bytes:
         """Return a call of this process as bytes."""

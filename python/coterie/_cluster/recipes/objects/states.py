@@ -12,6 +12,7 @@ change first rewrites the keys `kind` and `writer`, which makes processes of tho
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
@@ -26,7 +27,8 @@ from coterie._cluster.recipes.objects.positions import Behind
 from coterie._cluster.recipes.objects.records import Saved, Snapshot, folder_of, tag_of, version_of
 from coterie._cluster.recipes.objects.replicas import Replica
 from coterie._cluster.recipes.objects.turns import Turns
-from coterie.exceptions import StoppedError
+from coterie._cluster.recipes.pickling.copies import copy_of
+from coterie.exceptions import ConfigError, StoppedError
 
 # The most patches between two snapshots. Applying them takes time in proportion to the square of their number.
 _PATCHES_MAX = 4096
@@ -120,18 +122,23 @@ class StateLog(CallLog):
 
     def base(self) -> Base | None:
         """Return the state for the next calls; None if this process has to catch up first."""
-        replica = self.replica
         if self.position.behind:
             return None
         if self.header is None:
-            return Base(
-                replica.codec.saved(replica.state, for_patches=True),
-                self.commands(),
-                replica.declared,
-                is_stored=False,
-            )
+            return self._base_from_calls()
         self.load()
         return self._loaded if isinstance(self._loaded, Base) else None
+
+    def _base_from_calls(self) -> Base:
+        replica = self.replica
+        base = Base(b"", self.commands(), replica.declared, is_stored=False)
+        try:
+            return base._replace(data=replica.codec.saved(replica.state, for_patches=True))
+        except ConfigError:
+            # Stored calls can have a result that cannot be stored. A method may be able to remove the cause.
+            with contextlib.suppress(Exception):
+                return base._replace(unstorable=copy_of(replica.state))
+            raise
 
     def new_ticket(self) -> bytes:
         """Return the key for this process's next ticket."""

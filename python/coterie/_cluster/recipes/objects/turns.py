@@ -75,6 +75,10 @@ class Turns:
         """Return whether this process has a ticket that nobody has deleted."""
         return self.own in self._tickets
 
+    def is_far_back(self) -> bool:
+        """Return whether this process waits, and at least one other turn comes first."""
+        return self.has_ticket() and self.own != self.first()
+
     def may_write(self) -> bool:
         """Return whether this process may store a change without waiting for others."""
         return self.first() in (None, self.own) or (self._is_own_turn and self._clock() < self._turn_end)
