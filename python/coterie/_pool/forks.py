@@ -45,7 +45,7 @@ def obstacle() -> str | None:
         packages = sorted(sys.modules.keys() & {name.replace("_", "-").partition("-")[0] for name in names})
         owner = f"that {' or '.join(packages)} has started " if packages else ""
         return f"native threads {owner}({', '.join(names)}), which a forked process would wait for"
-    if not wait_unless_stuck(_await_imports, _importing_threads):
+    if not wait_for_imports():
         return "another thread that is in the middle of an import, and waits there"
     return None
 
@@ -86,6 +86,11 @@ def importers() -> list[int]:
     locks = (reference() for reference in list(_bootstrap._module_locks.values()))  # type: ignore[attr-defined]  # noqa: SLF001 - no public way
     owners = {lock.owner for lock in locks if lock is not None}
     return list(owners - {None, threading.get_ident()})
+
+
+def wait_for_imports() -> bool:
+    """Wait until no other thread is importing a module. Return False if one is stuck in its import."""
+    return wait_unless_stuck(_await_imports, _importing_threads)
 
 
 def wait_unless_stuck(is_done: Callable[[float], bool], tasks: Callable[[], Iterable[int]]) -> bool:

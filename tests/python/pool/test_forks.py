@@ -139,6 +139,30 @@ def test_the_process_that_forks_workers_is_replaced_when_it_dies() -> None:
 
 
 @pytest.mark.slow
+def test_the_process_that_forks_workers_is_not_replaced_during_an_import(tmp_path: Path) -> None:
+    (tmp_path / "busy.py").write_text(
+        "import time\nend = time.monotonic() + 1.5\nwhile time.monotonic() < end: pass\nANSWER = 6"
+    )
+    program = f"""
+import os, signal, sys, time
+import coterie
+sys.path.append({str(tmp_path)!r})
+def look():
+    import busy
+    return busy.ANSWER
+with coterie.Pool(1, maxtasksperchild=1) as pool:
+    pool._runtime.starter.workers()  # waits for the first worker
+    os.kill(pool._runtime.starter._pid, signal.SIGKILL)
+    pool.apply_async(time.sleep, (0.3,))
+    result = pool.apply_async(look)
+    import busy
+    print(result.get(20))
+"""
+    done = run(program)
+    assert (done.stdout, done.stderr) == ("6\n", "")
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["process", "thread"])
 def test_an_executor_that_was_not_used_before_a_fork_works_after_it(backend: str) -> None:
     # As with `gunicorn --preload`.

@@ -262,7 +262,8 @@ class ForkedTemplate(Template):
     def _create_process(self, theirs: socket.socket) -> None:
         # Flush the streams, or each worker would inherit the buffered text and write it again.
         stdlib.flush_streams()
-        self._pid = template.fork()
+        # A replacement is forked in the background, while the program may be importing a module.
+        self._pid = _fork_between_imports() if self._pid else template.fork()
         if self._pid == 0:
             with template.until_exit():
                 signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -306,6 +307,25 @@ class ForkedTemplate(Template):
                 with contextlib.suppress(OSError):
                     os.kill(worker, KILL)
         self.leave()
+
+
+def _fork_between_imports() -> int:
+    """Fork while no other thread is importing a module, for which the child would wait forever."""
+    while forks.wait_for_imports():
+        reports, report = os.pipe()
+        with os.fdopen(reports, "rb", 0) as reader:
+            with os.fdopen(report, "wb", 0) as writer:
+                if (pid := template.fork()) == 0:
+                    if forks.importers():
+                        writer.write(_IMPORT)
+                        os._exit(0)
+                    writer.write(READY)
+                    return 0
+            if reader.read(1) != _IMPORT:
+                return pid
+        with contextlib.suppress(OSError):
+            os.waitpid(pid, 0)
+    return template.fork()  # that import may be waiting for the pool
 
 
 class ReserveTemplate(ForkedTemplate):
