@@ -9,18 +9,8 @@ import os
 import sys
 
 from coterie._base.system import libraries
-from coterie._base.system.libraries import OPENMP
+from coterie._base.system.libraries import OPENMP, THREAD_LIMITS
 
-# The variables that OpenMP and the BLAS libraries read when they are loaded. If the user has set any of them,
-# the pool does not limit threads by default.
-_VARIABLES = (
-    "OMP_NUM_THREADS",
-    "OPENBLAS_NUM_THREADS",
-    "MKL_NUM_THREADS",
-    "BLIS_NUM_THREADS",
-    "VECLIB_MAXIMUM_THREADS",
-    "NUMEXPR_NUM_THREADS",
-)
 # Python packages that load such a library.
 _LOADERS = ("numpy", "scipy", "torch", "sklearn", "numexpr")
 # An upper bound that exceeds any machine's CPU count. A larger number in a library's memory cannot be a thread count.
@@ -32,7 +22,7 @@ _is_worker = False
 def is_decided() -> bool:
     """Return whether the user has set the number of threads by an environment variable."""
     # In a worker the variables were set by `announce`, not by the user.
-    return not _is_worker and any(name in os.environ for name in _VARIABLES)
+    return not _is_worker and any(name in os.environ for name in THREAD_LIMITS)
 
 
 def announce(threads: int) -> None:
@@ -40,7 +30,7 @@ def announce(threads: int) -> None:
     global _is_worker  # noqa: PLW0603 - it describes the process
     if threads:
         _is_worker = True
-        os.environ.update(dict.fromkeys(_VARIABLES, str(threads)))
+        os.environ.update(dict.fromkeys(THREAD_LIMITS, str(threads)))
 
 
 def limit_openblas(threads: int) -> None:

@@ -9,6 +9,15 @@ from typing import Any
 
 # Parts of the libraries' file names.
 OPENMP = ("libgomp", "libiomp", "libomp")
+#: The variables that OpenMP and the BLAS libraries read when they are loaded.
+THREAD_LIMITS = (
+    "OMP_NUM_THREADS",
+    "OPENBLAS_NUM_THREADS",
+    "MKL_NUM_THREADS",
+    "BLIS_NUM_THREADS",
+    "VECLIB_MAXIMUM_THREADS",
+    "NUMEXPR_NUM_THREADS",
+)
 _LIBRARIES = ("openblas", "mkl_rt", "blis", "flexiblas", "vcomp", *OPENMP)
 
 

@@ -5,6 +5,7 @@ Data counts whole. Of a library's object that cannot be pickled, such as a clien
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import enum
 import hashlib
@@ -42,17 +43,22 @@ from coterie._serialization.settings.watches import Watch
 from coterie.exceptions import ConfigError
 
 #: The digest of each global of a module. None stands for a global that is not compared. The attributes of the
-#: program's classes and of their instances have their own keys, such as ``options.rate``.
+#: program's classes and of their instances have their own keys, such as ``options.rate``. So do the items of a small
+#: dict and the fields of an inner object, with a digest of their name in brackets.
 Digests = dict[str, bytes | None]
 #: A module, and a key of its digests.
 Variable = tuple[str, str]
 #: Follows the name of a cached function without parameters, as the key of its result.
 RESULT = "()"
+#: Follows the key of a value in the keys of its items.
+ITEM = "["
 
 # A longer container is first tried as a whole, which is many times faster than visiting its items.
 _LENGTH_MAX = 256
 # How many objects of libraries, one inside the other, count with their public attributes.
 _NESTING_MAX = 3
+# How many dicts and objects within one variable have keys for their items.
+_SECTIONS_MAX = 64
 _NAMES_SHOWN = 20
 # Begins the digest of a function, a class or a module.
 _DEFINITION = b"def "
@@ -86,9 +92,11 @@ def find_differences(module: str, ours: Digests, theirs: Digests) -> list[Variab
         digests = [each[key] for each in (ours, theirs) if key in each]
         if None in digests or ours.get(key) == theirs.get(key):
             continue
-        name, _, attribute = key.partition(".")
-        if attribute and not (ours.get(name) and theirs.get(name)):
+        name = name_global(key)
+        if key not in (name, name + RESULT) and not (ours.get(name) and theirs.get(name)):
             continue  # the global itself decides
+        if ITEM in key and len(digests) == 1:
+            continue  # what holds the item decides
         # A reload leaves old definitions behind, and a worker that needs one fails by itself.
         if len(digests) == 2 or not (key.endswith(RESULT) or (digests[0] or b"").startswith(_DEFINITION)):
             variables.append((module, key))
@@ -97,7 +105,7 @@ def find_differences(module: str, ours: Digests, theirs: Digests) -> list[Variab
 
 def name_global(key: str) -> str:
     """Return the global that a key of `Digests` belongs to."""
-    return key.partition(".")[0].removesuffix(RESULT)
+    return key.partition(ITEM)[0].partition(".")[0].removesuffix(RESULT)
 
 
 def create_refusal(variables: Iterable[Variable], call: str, reason: str = "") -> ConfigError:
@@ -111,7 +119,7 @@ def create_refusal(variables: Iterable[Variable], call: str, reason: str = "") -
         f"the workers import your modules again{reason and f', because {reason}'}, and these globals then differ from "
         f"the program's: {', '.join(names[:_NAMES_SHOWN])}{more}. "
         "Either send the program's values, or let the workers keep their own:\n"
-        f"    {call.format(f'settings={names[:_NAMES_SHOWN]}')}\n"
+        f"    {call.format(f'settings={names}')}\n"
         f"    {call.format('settings=[]')}\n"
         "Do not send what each process must have for itself, such as connections, and flags that say that something is set up."
     )
@@ -197,7 +205,7 @@ class _Summarizer:
                 digests |= self._digest_global(name, value)
         return digests
 
-    def _digest_global(self, name: str, value: Any) -> Digests:
+    def _digest_global(self, name: str, value: Any) -> Digests:  # noqa: PLR0911 - one for each kind of object
         kind = type(value)
         if (self._module, name) in self._ignored:
             return {name: None}
@@ -209,9 +217,9 @@ class _Summarizer:
             return {name: None}
         if issubclass(kind, type) or self._is_record(value):
             return self._digest_attributes(name, value)
-        digests: Digests = {
-            name: (_DEFINITION if issubclass(kind, DEFINITIONS) else b"") + self.digest(value)
-        }
+        if not issubclass(kind, DEFINITIONS):
+            return self._digest_items(name, value)
+        digests: Digests = {name: _DEFINITION + self.digest(value)}
         is_compared = (self._module, name + RESULT) not in self._ignored
         if kind is introspection.Cached and value.__module__ == self._module and is_compared:
             self.is_plain = False
@@ -229,10 +237,56 @@ class _Summarizer:
         whole = _hash((name_kind(value), None if is_class else self._find_name(value), parts))
         digests: Digests = {name: _DEFINITION + whole if is_class else whole}
         for attribute in attributes.keys() - methods.keys():
-            key = f"{name}.{attribute}"
-            is_ignored = (self._module, key) in self._ignored
-            digests[key] = None if is_ignored else self.digest(attributes[attribute])
+            digests |= self._digest_items(f"{name}.{attribute}", attributes[attribute])
         return digests
+
+    def _digest_items(self, key: str, value: Any, budget: int = _SECTIONS_MAX) -> Digests:
+        """Digest a value. Its items get their own keys, so that a start time among them hides no changed setting."""
+        items = None if (self._module, key) in self._ignored else self._read_items(value)
+        if items is None:
+            return self._digest_whole(key, value)
+        if type(value) is dict:
+            self.containers.append(value)
+        else:
+            self.is_plain = False
+        sections = {name for name, each in items.items() if self._read_items(each) is not None}
+        budget = (budget - 1) // max(len(sections), 1)
+        digests: Digests = {}
+        # These are digested together, because they may share many objects.
+        rest = {}
+        for name, each in items.items():
+            if type(each) in ATOMS or (budget and name in sections) or _is_scalar(each):
+                digests |= self._digest_items(f"{key}{ITEM}{_hash(name).hex()[:16]}]", each, budget)
+            else:
+                rest[name] = each
+        digests[key] = _hash((name_kind(value), self._find_name(value), set(items), set(rest)))
+        if rest:
+            digests |= self._digest_whole(f"{key}{ITEM}rest]", rest)
+        if _is_model(value):  # it has more than its fields
+            digests |= self._digest_whole(f"{key}{ITEM}all]", value)
+        return digests
+
+    def _digest_whole(self, key: str, value: object) -> Digests:
+        return {key: None if (self._module, key) in self._ignored else self.digest(value)}
+
+    def _read_items(self, value: Any) -> dict[str, Any] | None:
+        """Return the items of a small dict or the fields of a small object; None for any other value."""
+        kind = type(value)
+        if kind in ATOMS or issubclass(kind, DEFINITIONS) or value is sys.modules:
+            return None
+        if kind is dict:
+            items = value
+        elif kind in (SimpleNamespace, argparse.Namespace) or self._is_record(value):
+            items = stored_attributes(value)
+        elif _is_model(value):
+            fields = getattr(kind, "model_fields", ())
+            items = {name: each for name, each in read_namespace(value).items() if name in fields}
+        else:
+            return None
+        if len(items) > _LENGTH_MAX or "__builtins__" in items:
+            return None
+        items = dict(items)  # another thread may be changing them
+        return items if all(type(name) is str for name in items) else None
 
     def _is_record(self, value: object) -> bool:
         """Return whether an object consists of attributes that the program has defined."""
@@ -425,6 +479,16 @@ def _read_options(value: object) -> dict[str, Any]:
             )
         )
     }
+
+
+def _is_scalar(value: object) -> bool:
+    """Return whether a value is a single one of the standard library's, such as a date, a path or a UUID."""
+    return not issubclass(type(value), _CONTAINERS) and not is_proxy(value) and is_constant(value)
+
+
+def _is_model(value: object) -> bool:
+    """Return whether an object is one of pydantic's models."""
+    return issubclass(type(value), getattr(sys.modules.get("pydantic.main"), "BaseModel", ()))
 
 
 def _has_identity(value: object) -> bool:

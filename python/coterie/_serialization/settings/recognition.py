@@ -13,7 +13,7 @@ from typing import Any
 from coterie._base.inspection.objects import stored_attributes
 from coterie._serialization import introspection
 from coterie._serialization.fingerprints import ATOMS
-from coterie._serialization.settings.digests import Digests
+from coterie._serialization.settings.digests import ITEM, Digests
 from coterie._serialization.settings.values import Scope, is_proxy, read_parts
 
 #: Says for each key of a module's `Digests` whether it can be a setting.
@@ -37,6 +37,7 @@ def find_candidates(module: str, digests: Digests, scope: Scope) -> Candidates:
 
 def is_candidate(key: str, candidates: Candidates) -> bool:
     """Return whether a variable can be a setting. A public attribute that the program has added to one is part of it."""
+    key = key.partition(ITEM)[0]
     name, _, attribute = key.partition(".")
     if key in candidates or not attribute:
         return candidates.get(key, False)

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from coterie._base.borrowed import stdlib
+from coterie._base.system.libraries import THREAD_LIMITS
 from coterie._serialization import script
 from coterie._serialization.settings.digests import Digests, Variable, digest_module
 from coterie._serialization.settings.libraries import is_django_ready, set_up_django
@@ -38,7 +39,9 @@ def find_repeated(first: Import, digests: Mapping[Variable, Container[bytes | No
     if repeated:
         # Two imports within one second agree on a start time that has no fraction.
         time.sleep(1 - time.time() % 1)
-        repeated = _compare_with_import(first, digests, repeated)
+        # They also agree on a worker's thread limits, which the pool has set and the program does not have.
+        unlimited = {name: each for name, each in first.environment.items() if name not in THREAD_LIMITS}
+        repeated = _compare_with_import(first._replace(environment=unlimited), digests, repeated)
     return repeated
 
 

@@ -67,6 +67,8 @@ class Config:
 config = Config()
 def work(): return config.rate
 """,
+    "stamped_options": "OPTIONS = {'rate': 6, 'run': {'at': time.time()}}\ndef work(): return OPTIONS['rate']",
+    "thread_count": "THREADS = os.environ.get('OMP_NUM_THREADS', 'all')\ndef work(): return 6",
     "pydantic_config": "import pydantic\nclass C(pydantic.BaseModel): rate: int = 6\nconfig = C()\ndef work(): return config.rate",
     "from_environment": "RATE = int(os.environ.get('SHOP_RATE', 6))\nHOME = pathlib.Path.home()\ndef work(): return RATE",
     "from_a_set": "COLUMNS = list({'a', 'b', 'c', 'd', 'e', 'f'})\ndef work(): return len(COLUMNS)",
@@ -95,6 +97,19 @@ CHANGED = {
     "dtype": ("import numpy\nit = numpy.float32", "it = numpy.float64"),
     "chosen_function": ("def a(): pass\ndef b(): pass\nit = a", "it = b"),
     "options": ("it = {'rate': 1, 'output': None}", "it['output'] = 'a'"),
+    "stamped_item": ("it = {'rate': 1, 'at': time.time()}", "it['rate'] = 2"),
+    "stamped_list": ("it = {'hosts': ['a'], 'at': time.time()}", "it['hosts'].append('b')"),
+    "stamped_new_item": ("it = {'rate': 1, 'at': time.time()}", "it['debug'] = True"),
+    "stamped_section": ("it = {'run': {'rate': 1, 'id': uuid.uuid4()}}", "it['run']['rate'] = 2"),
+    "stamped_namespace": ("it = argparse.Namespace(rate=1, at=time.time())", "it.rate = 2"),
+    "stamped_inner_object": (
+        "class C: pass\nit = C(); it.run = C(); it.run.rate, it.run.at = 1, time.time()",
+        "it.run.rate = 2",
+    ),
+    "stamped_model": (
+        "import pydantic\nit = pydantic.create_model('C', rate=(int, 1), at=(float, time.time()))()",
+        "it.rate = 2",
+    ),
     "words": ("it = {'a', 'b', 'c'}", "it.add('d')"),
     "namespace": ("it = argparse.Namespace(rate=1)", "it.rate = 2"),
     "ini_file": ("it = configparser.ConfigParser()\nit['a'] = {'b': '1'}", "it['a']['b'] = '2'"),
@@ -205,3 +220,17 @@ def test_a_pool_that_cannot_fork_refuses_every_difference_and_says_why(tmp_path)
     )
     assert "because this process has native threads that polars has started" in output
     assert "Pool(..., settings=['shop.known'])" in output
+
+
+def test_the_line_of_the_refusal_sends_all_of_many_changed_settings(tmp_path):
+    shop = "\n".join(f"RATE_{number} = 1" for number in range(30))
+    shop += "\ndef look(): return sum(globals()[f'RATE_{number}'] for number in range(30))"
+    main = """
+        for number in range(30): setattr(shop, f"RATE_{number}", 2)
+        def call(): return joblib.Parallel(2)([joblib.delayed(shop.look)()])
+        coterie.joblib.register(make_default=True)
+        try: call()
+        except coterie.ConfigError as error:
+            with eval(str(error).splitlines()[1]): print(*call())
+    """
+    assert run_program(tmp_path, "joblib", "import shop", main, shop=shop) == ("60\n", "")
