@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Self, final
 from typing_extensions import Buffer, disjoint_base
 
-__all__ = ["ArrayBlock", "ArrayNode", "BackupKeys", "Balancer", "Bell", "CheckHistory", "CheckPart", "ClientAcquisition", "ClientCore", "ClientHold", "ClientQueue", "ClientWatch", "Lease", "MemberCore", "PoolCore", "PoolEncoder", "PoolFunction", "PoolJob", "PoolListener", "PoolMap", "PoolWorkerChannel", "Proxy", "RaftNode", "Ring", "SimOutbox", "SimRandom", "SimWorld", "SimulatedCluster", "StoppedMember", "TextbookCommit", "TextbookElection", "TextbookLedger", "TextbookLedgerKeys", "TextbookPaxos", "TextbookReplication", "accept_loss", "array_bins", "array_compute", "array_correlate", "array_explain", "array_replace", "array_sort", "array_steps", "array_wait", "awaitable_call", "awaitable_join", "bag_json", "bag_json_sums", "bag_merged_words", "bag_packed", "bag_sums", "bag_unpacked", "bag_words", "builtin_replace", "builtin_restore", "compare_backups", "container_memory_limit", "forks_generation", "forks_note_hooks", "forks_sleep", "forks_watch", "make_authority", "make_certificate", "marked_encoding", "named_secret", "pool_await_end", "pool_decode", "pool_follow", "pool_hold", "pool_pin", "pool_resume", "provoke_panic", "raft_begin", "raft_line", "rate_decide", "read_certificates", "restore", "shared_file_system", "sim_shrink", "sim_swarm", "tagged_json", "textbook_accept", "textbook_conclude", "textbook_propose", "textbook_receive", "textbook_trace", "textbook_write", "trace_value", "version"]
+__all__ = ["ArrayBlock", "ArrayNode", "BackupKeys", "Balancer", "Bell", "CheckHistory", "CheckPart", "ClientAcquisition", "ClientCore", "ClientHold", "ClientQueue", "ClientWatch", "Lease", "MemberCore", "PoolCore", "PoolEncoder", "PoolFunction", "PoolJob", "PoolListener", "PoolMap", "PoolWorkerChannel", "Proxy", "RaftNode", "Ring", "SimOutbox", "SimRandom", "SimWorld", "SimulatedCluster", "StoppedMember", "TextbookCommit", "TextbookElection", "TextbookLedger", "TextbookLedgerKeys", "TextbookPaxos", "TextbookReplication", "accept_loss", "array_bins", "array_compute", "array_correlate", "array_explain", "array_replace", "array_sort", "array_steps", "array_wait", "awaitable_call", "awaitable_join", "bag_json", "bag_json_sums", "bag_merged_words", "bag_packed", "bag_sums", "bag_unpacked", "bag_words", "builtin_replace", "builtin_restore", "compare_backups", "container_memory_limit", "forks_generation", "forks_note_hooks", "forks_sleep", "forks_watch", "make_authority", "make_certificate", "marked_encoding", "named_secret", "patch_apply", "patch_between", "pool_await_end", "pool_decode", "pool_follow", "pool_hold", "pool_pin", "pool_resume", "provoke_panic", "raft_begin", "raft_line", "rate_decide", "read_certificates", "restore", "shared_file_system", "sim_shrink", "sim_swarm", "tagged_json", "textbook_accept", "textbook_conclude", "textbook_propose", "textbook_receive", "textbook_trace", "textbook_write", "trace_value", "version"]
 
 @final
 class ArrayBlock:
@@ -971,7 +971,7 @@ def marked_encoding(start: bytes) -> str | None: ...
 
 def named_secret(user: str, cluster: str, secret: Any) -> str: ...
 
-def patch_apply(old: bytes, patches: list[bytes | bytearray]) -> bytes: ...
+def patch_apply(old: bytes, patches: SupportsGetItem[int, bytes | bytearray]) -> bytes: ...
 
 def patch_between(old: bytes, new: bytes, limit: int) -> bytes | None: ...
 

@@ -216,7 +216,7 @@ class _Classes:
         self._imports = imports
         self.unconverted = unconverted
         self._problem = problem
-        self._shapes = json.loads(shapes) if (shapes := shapes_in(data)) else {}
+        self._shapes: dict[str, Shape] = json.loads(shapes) if (shapes := shapes_in(data)) else {}
         self.changed = dict[type, Shape]()
         self.keys: dict[int, tuple[object, set[object]]] = {}
         # Classes that are defined in the same module as the shared object's class, keyed by name.
@@ -252,7 +252,7 @@ class _Classes:
         shape = shape_of(kind) if isinstance(kind, type) else None
         # If no shape was stored, the class was a plain class back then. Its values are matched by attribute name.
         stored = self._shapes.get(name, UNKNOWN if shape and shape[0] not in ("enum", "tuple") else shape)
-        if stored == shape:
+        if stored is None or stored == shape:
             return kind
         forms = {stored[0], shape[0] if shape else ""}
         is_another_kind = stored is not UNKNOWN and len(forms) > 1 and forms & {"enum", "tuple", "model"}
