@@ -16,7 +16,7 @@ from importlib import import_module
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
-from coterie._base.inspection.objects import read_namespace
+from coterie._base.inspection.objects import list_slots, read_namespace
 from coterie._serialization.reducing import Call
 from coterie._serialization.settings.digests import digest_value
 from coterie._serialization.settings.places import Place, Places
@@ -38,7 +38,18 @@ class Reference(NamedTuple):
 
 def is_fillable(value: object) -> bool:
     """Return whether an object can change, and keeps its state in its items or attributes."""
-    return type(value) in CONTAINERS or (_is_plain(type(value)) and not is_immutable(value))
+    kind = type(value)
+    return kind in CONTAINERS or ((_is_plain(kind) or bool(_find_base(kind))) and not is_immutable(value))
+
+
+def _find_base(kind: Any) -> Any:
+    """Return the dict or list class from which a class inherits its way to be pickled, or None."""
+    base = next((each for each in (OrderedDict, dict, list) if issubclass(kind, each)), None)
+    if base is None or list_slots(kind) or kind in copyreg.dispatch_table:
+        return None
+    methods = {"__new__", "__reduce__", "__reduce_ex__", "__getstate__", "__setstate__"}
+    subclasses = (each for each in kind.__mro__ if each not in base.__mro__)
+    return base if all(methods.isdisjoint(vars(each)) for each in subclasses) else None
 
 
 def _is_plain(kind: Any) -> bool:
@@ -71,7 +82,7 @@ class Copier:
     def reduce(self, thing: Any) -> tuple[Any, ...] | None:
         """Return a reduction that fills the worker's object, or None if `thing` is copied as pickle does."""
         kind = type(thing)
-        if not (kind in CONTAINERS or _is_plain(kind)) or (reference := self.refer(thing)) is None:
+        if not (_is_plain(kind) or is_fillable(thing)) or (reference := self.refer(thing)) is None:
             return None
         # The contents are the reduction's state, so that they may refer back to the object.
         if kind in CONTAINERS:
@@ -83,6 +94,17 @@ class Copier:
                 None,
                 _fill,
             )
+        if base := _find_base(kind):
+            items = list.copy(thing) if base is list else dict(base.items(thing))
+            contents = items, dict(read_namespace(thing))
+            return (
+                Counterparts.find,
+                (self.counterparts, reference, kind),
+                contents,
+                None,
+                None,
+                _fill_subclass,
+            )
         state = thing.__reduce_ex__(5)[2]
         return Counterparts.find, (self.counterparts, reference, kind, list(read_namespace(thing))), state
 
@@ -92,6 +114,20 @@ def _fill(own: Any, contents: Any) -> None:
     (own.extend if type(own) is list else own.update)(contents)
     if type(own) is defaultdict:
         own.default_factory = contents.default_factory
+
+
+def _fill_subclass(own: Any, contents: tuple[Any, dict[str, object]]) -> None:
+    """Fill an object without its own methods, which may convert the items or refuse them."""
+    items, attributes = contents
+    base = _find_base(type(own))
+    base.clear(own)
+    read_namespace(own).clear()
+    read_namespace(own).update(attributes)
+    if base is list:
+        list.extend(own, items)
+    else:
+        for key, each in items.items():
+            base.__setitem__(own, key, each)
 
 
 class Counterparts:

@@ -57,6 +57,31 @@ def test_a_named_global_does_not_overwrite_the_object_that_it_held(runner, tmp_p
 
 
 @pytest.mark.slow
+def test_a_subclass_of_a_container_is_filled_for_all_that_hold_it(tmp_path):
+    config = """
+class Options(dict):
+    def __setitem__(self, key, value): super().__setitem__(key, value + 1)
+class Attributes(dict):
+    def __init__(self, **items): super().__init__(items); self.__dict__ = self
+class Hosts(list): pass
+class Ordered(collections.OrderedDict): pass
+A, B, C, D = Options(rate=1, old=1), Attributes(rate=1), Hosts("a"), Ordered(a=1, b=2)
+A.old = C.port = 1
+def look(a=A, b=B, c=C, d=D): return repr([a, vars(a), b, b.rate, c, c.port, list(d.items()), a is A])
+"""
+    main = """
+        config.A["rate"] = config.A.new = config.B.rate = config.C.port = 2
+        del config.A["old"], config.A.old
+        config.C.append("b")
+        config.D.move_to_end("a")
+        values = run(settings=["config"])
+        print(values == look() or values)
+    """
+    definitions = "import config\nfrom config import look"
+    assert run_program(tmp_path, "joblib", definitions, main, config=config) == ("True\n", "")
+
+
+@pytest.mark.slow
 def test_other_names_keep_the_old_object_only_if_the_program_has_replaced_it(runner, tmp_path):
     config = "A, B, C, D = ({'n': n} for n in range(4))\nPROFILES = {'dev': {'n': 4}, 'live': {'n': 5}}\nNOW = PROFILES['dev']"
     shop = """
