@@ -15,7 +15,7 @@ from collections.abc import Callable
 from types import BuiltinMethodType, FunctionType, MethodType, ModuleType
 from typing import Any
 
-from coterie._base.inspection.objects import stored_attributes
+from coterie._base.inspection.objects import list_slots, read_namespace, stored_attributes
 from coterie._base.inspection.origins import is_user_code
 from coterie._serialization import introspection
 from coterie._serialization.reducing import Reduced, Reducers, is_shared
@@ -206,7 +206,17 @@ class _WholeContents(Contents):
     is_complete = False
 
     def _read(self, value: object) -> None:
+        # By the address of a class: whether the ``__dict__`` of its instances is all that they hold.
+        self._is_record: dict[int, bool] = {}
         self.is_complete = self._walk(value)
+
+    def state_of(self, thing: Any) -> object:
+        kind = type(thing)
+        if id(kind) not in self._is_record:
+            self._is_record[id(kind)] = all(map(is_user_code, kind.__mro__[:-1])) and not list_slots(kind)
+        if self._is_record[id(kind)]:
+            return id(kind), read_namespace(thing) or id(thing)
+        return super().state_of(thing)
 
     def write(self, data: bytes) -> None:
         self.checksum = zlib.crc32(data, self.checksum)
@@ -216,10 +226,23 @@ class _WholeContents(Contents):
             return plain.tolist()
         if plain.flags.forc:
             self.write(plain.ravel("K").view("u1"))
+        elif (owner := _find_owner(plain)).nbytes < plain.nbytes and not owner.dtype.hasobject:
+            self._read_array(owner)  # the elements overlap, as in a broadcast or in sliding windows
         else:
-            for start in range(0, plain.size, _BYTES_MAX):
-                self.write(plain.flat[start : start + _BYTES_MAX].tobytes())
-        return plain.shape
+            for part in sys.modules["numpy"].nditer(
+                plain, ["external_loop", "buffered"], buffersize=_BYTES_MAX
+            ):
+                self.write(part.tobytes())
+        return plain.shape, plain.strides
+
+
+def _find_owner(view: Any) -> Any:
+    """Return the array whose memory a view shows. NumPy's stride tricks put an object of their own in between."""
+    owner = base = view
+    while (base := getattr(base, "base", None)) is not None:
+        if type(base) is type(view):
+            owner = base
+    return owner
 
 
 class _Walker(pickle.Pickler):

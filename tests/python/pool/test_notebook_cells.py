@@ -46,6 +46,17 @@ SWEEPS = [
     ("weights = np.zeros(1 << 17)", "weights[54_321]", "weights[54_321] = value"),
     ("weights = np.zeros(3_000_000)", "weights[1_234_567]", "weights[1_234_567] = value"),
     ("columns = np.zeros((100_000, 3))[:, 1]", "columns[54_321]", "columns[54_321] = value"),
+    (
+        "row = np.zeros(50_000); wide = np.broadcast_to(row, (3, 50_000))",
+        "wide[2, 4321]",
+        "row[4321] = value",
+    ),
+    (
+        "line = np.zeros(50_000); windows = np.lib.stride_tricks.sliding_window_view(line, 3)",
+        "windows[4320, 1]",
+        "line[4321] = value",
+    ),
+    ("class Item: n = 0\nitems = [Item() for _ in range(1500)]", "items[1499].n", "items[1499].n = value"),
     ("rates = [0] * 200_000", "rates[123_457]", "rates[123_457] = value"),
     ("nested = {n: [0] for n in range(100_000)}", "nested[54_321][0]", "nested[54_321][0] = value"),
     ("boxes = [types.SimpleNamespace(n=0) for _ in range(1500)]", "boxes[1499].n", "boxes[1499].n = value"),
