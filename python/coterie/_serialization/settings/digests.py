@@ -18,7 +18,7 @@ import pickle
 import re
 import sys
 import weakref
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from contextvars import ContextVar
 from types import BuiltinFunctionType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any
@@ -43,8 +43,8 @@ from coterie._serialization.settings.watches import Watch
 from coterie.exceptions import ConfigError
 
 #: The digest of each global of a module. None stands for a global that is not compared. The attributes of the
-#: program's classes and of their instances have their own keys, such as ``options.rate``. So do the items of a small
-#: dict and the fields of an inner object, with a digest of their name in brackets.
+#: program's classes and of their instances have their own keys, such as ``options.rate``. So do the items of a dict or
+#: a list and the fields of an inner object, with a digest of their name in brackets.
 Digests = dict[str, bytes | None]
 #: A module, and a key of its digests.
 Variable = tuple[str, str]
@@ -52,6 +52,11 @@ Variable = tuple[str, str]
 RESULT = "()"
 #: Follows the key of a value in the keys of its items.
 ITEM = "["
+#: Follows the key of a long dict or list in the keys of its slices, which stand for its items, and number `SLICES`.
+SLICE = f"{ITEM}slice "
+SLICES = 8
+# Ends the key of the items of a list in any order.
+_UNORDERED = f"{ITEM}unordered]"
 
 # A longer container is first tried as a whole, which is many times faster than visiting its items.
 _LENGTH_MAX = 256
@@ -97,10 +102,19 @@ def find_differences(module: str, ours: Digests, theirs: Digests) -> list[Variab
             continue  # the global itself decides
         if ITEM in key and len(digests) == 1:
             continue  # what holds the item decides
+        if ITEM in key and _is_reordered(key, ours, theirs):
+            continue  # a list that was made from a set has some items in the same position by chance
         # A reload leaves old definitions behind, and a worker that needs one fails by itself.
         if len(digests) == 2 or not (key.endswith(RESULT) or (digests[0] or b"").startswith(_DEFINITION)):
             variables.append((module, key))
     return variables
+
+
+def _is_reordered(key: str, ours: Digests, theirs: Digests) -> bool:
+    """Return whether a key is that of a part of a list whose items differ only in their order."""
+    owner, _, part = key.rpartition(ITEM)
+    unordered = ours.get(owner + _UNORDERED)
+    return part != "all]" and unordered is not None and unordered == theirs.get(owner + _UNORDERED)
 
 
 def name_global(key: str) -> str:
@@ -242,40 +256,93 @@ class _Summarizer:
 
     def _digest_items(self, key: str, value: Any, budget: int = _SECTIONS_MAX) -> Digests:
         """Digest a value. Its items get their own keys, so that a start time among them hides no changed setting."""
-        items = None if (self._module, key) in self._ignored else self._read_items(value)
+        if (self._module, key) in self._ignored:
+            return {key: None}
+        if _is_sequence(value):
+            return self._digest_sequence(key, value, budget)
+        items = self._read_items(value)
         if items is None:
             return self._digest_whole(key, value)
+        return self._digest_mapping(key, value, items, budget)
+
+    def _digest_mapping(self, key: str, value: Any, items: dict[Any, Any], budget: int) -> Digests:
         if type(value) is dict:
             self.containers.append(value)
         else:
             self.is_plain = False
-        sections = {name for name, each in items.items() if self._read_items(each) is not None}
-        budget = (budget - 1) // max(len(sections), 1)
         digests: Digests = {}
+        if issubclass(type(value), dict) and self._scope.has_class(type(value)):
+            digests |= self._digest_whole(f"{key}{ITEM}attributes]", stored_attributes(value))
+        if len(items) > _LENGTH_MAX:
+            return digests | self._digest_table(key, value, items)
+        sections = {name for name, each in items.items() if self._is_section(each)}
+        budget = max(budget - 1, 0) // max(len(sections), 1)
+        labels = {name: self._label(name) for name in items}
         # These are digested together, because they may share many objects.
         rest = {}
         for name, each in items.items():
             if type(each) in ATOMS or (budget and name in sections) or _is_scalar(each):
-                digests |= self._digest_items(f"{key}{ITEM}{_hash(name).hex()[:16]}]", each, budget)
+                digests |= self._digest_items(f"{key}{ITEM}{labels[name]}]", each, budget)
             else:
                 rest[name] = each
-        digests[key] = _hash((name_kind(value), self._find_name(value), set(items), set(rest)))
+        shape = sorted((label, name in rest) for name, label in labels.items())
+        digests[key] = _hash((name_kind(value), self._find_name(value), shape))
         if rest:
             digests |= self._digest_whole(f"{key}{ITEM}rest]", rest)
         if _is_model(value):  # it has more than its fields
             digests |= self._digest_whole(f"{key}{ITEM}all]", value)
         return digests
 
+    def _digest_sequence(self, key: str, value: Any, budget: int) -> Digests:
+        self.containers.append(value)
+        items = list(value)
+        digests: Digests = {key: _hash((type(value) is list, len(items)))}
+        if len(items) > SLICES:
+            digests |= self._digest_slices(key, items, list)
+        else:
+            budget = max(budget - 1, 0) // len(items)
+            for position, each in enumerate(items):
+                part = f"{key}{ITEM}{position}]"
+                digests |= (
+                    self._digest_items(part, each, budget) if budget else self._digest_whole(part, each)
+                )
+        if len(items) <= _LENGTH_MAX and all(type(each) is str or _is_scalar(each) for each in items):
+            digests |= self._digest_whole(f"{key}{ITEM}all]", items)
+            labels = sorted(each if type(each) is str else self._label(each) for each in items)
+            digests |= self._digest_whole(key + _UNORDERED, labels)
+        return digests
+
+    def _digest_table(self, key: str, value: object, items: dict[Any, Any]) -> Digests:
+        self.is_plain = False
+        names = sorted(items, key=None if set(map(type, items)) in ({str}, {int}) else repr)
+        slices = self._digest_slices(key, names, lambda part: {name: items[name] for name in part})
+        return {key: _hash((name_kind(value), len(items)))} | slices
+
+    def _digest_slices(self, key: str, items: list[Any], read: Callable[[list[Any]], object]) -> Digests:
+        bounds = (len(items) * number // SLICES for number in range(SLICES + 1))
+        digests: Digests = {}
+        for number, (start, end) in enumerate(itertools.pairwise(bounds)):
+            part = f"{key}{SLICE}{number}]"
+            is_ignored = (self._module, part) in self._ignored
+            digests[part] = None if is_ignored else self.digest(read(items[start:end]))
+        return digests
+
+    def _label(self, name: object) -> str:
+        return (_hash(name) if type(name) in ATOMS else self.digest(name)).hex()[:16]
+
+    def _is_section(self, value: object) -> bool:
+        return _is_sequence(value) or self._read_items(value) is not None
+
     def _digest_whole(self, key: str, value: object) -> Digests:
         return {key: None if (self._module, key) in self._ignored else self.digest(value)}
 
-    def _read_items(self, value: Any) -> dict[str, Any] | None:
-        """Return the items of a small dict or the fields of a small object; None for any other value."""
+    def _read_items(self, value: Any) -> dict[Any, Any] | None:
+        """Return the items of a dict or the fields of an object; None for any other value."""
         kind = type(value)
         if kind in ATOMS or issubclass(kind, DEFINITIONS) or value is sys.modules:
             return None
-        if kind is dict:
-            items = value
+        if issubclass(kind, dict) and not is_proxy(value):
+            items = dict(dict.items(value)) if kind is not dict else value
         elif kind in (SimpleNamespace, argparse.Namespace) or self._is_record(value):
             items = stored_attributes(value)
         elif _is_model(value):
@@ -283,10 +350,15 @@ class _Summarizer:
             items = {name: each for name, each in read_namespace(value).items() if name in fields}
         else:
             return None
-        if len(items) > _LENGTH_MAX or "__builtins__" in items:
+        if "__builtins__" in items:
             return None
         items = dict(items)  # another thread may be changing them
-        return items if all(type(name) is str for name in items) else None
+        if set(map(type, items)).issubset(ATOMS):
+            return items
+        # Keys that are objects may look the same.
+        return (
+            items if len(items) <= _LENGTH_MAX and len(set(map(self._label, items))) == len(items) else None
+        )
 
     def _is_record(self, value: object) -> bool:
         """Return whether an object consists of attributes that the program has defined."""
@@ -347,7 +419,7 @@ class _Summarizer:
             return set(map(summarize, list(value)))
         return [isinstance(value, list), *map(summarize, value)]
 
-    def _summarize_object(self, value: Any) -> object:  # noqa: C901, PLR0911 - one for each kind of object
+    def _summarize_object(self, value: Any) -> object:  # noqa: C901, PLR0911, PLR0912 - one for each kind of object
         kind = type(value)
         if kind is FunctionType:
             if not (
@@ -366,6 +438,8 @@ class _Summarizer:
             return name_kind(value), name_logger(value)
         if issubclass(kind, enum.Enum) or kind is BuiltinFunctionType:
             return name_kind(value), getattr(value, "name", None) or getattr(value, "__name__", repr(value))
+        if kind is getattr(sys.modules.get("numpy"), "ufunc", None):
+            return name_kind(value), value.__name__
         if kind is re.Pattern:
             return value.pattern, value.flags
         if is_proxy(value):
@@ -479,6 +553,11 @@ def _read_options(value: object) -> dict[str, Any]:
             )
         )
     }
+
+
+def _is_sequence(value: Any) -> bool:
+    """Return whether a value is a list or a tuple that has items."""
+    return type(value) in (list, tuple) and bool(value)
 
 
 def _is_scalar(value: object) -> bool:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import argparse
+import datetime as dt
 import enum
+import functools
 import itertools
 import sys
 from collections.abc import Iterable, Mapping, Sized
@@ -14,10 +16,14 @@ from coterie._base.inspection.objects import stored_attributes
 from coterie._serialization import introspection
 from coterie._serialization.fingerprints import ATOMS
 from coterie._serialization.settings.digests import ITEM, Digests
-from coterie._serialization.settings.values import Scope, is_proxy, read_parts
+from coterie._serialization.settings.values import Scope, is_proxy, name_kind, read_parts
 
 #: Says for each key of a module's `Digests` whether it can be a setting.
 Candidates = dict[str, bool]
+
+# These are values, although they equal only themselves.
+_VALUES = ("string.Template", "torch.dtype")
+_NUMPY_FUNCTIONS = ("numpy.ufunc", "numpy._ArrayFunctionDispatcher")
 
 
 def find_candidates(module: str, digests: Digests, scope: Scope) -> Candidates:
@@ -49,6 +55,7 @@ def _is_choice(name: str, value: Any) -> bool:
     kind = type(value)
     # A closure is the work of a decorator, and may hold a memo.
     is_function = kind is BuiltinFunctionType or (kind is FunctionType and not value.__closure__)
+    is_function = is_function or name_kind(value) in _NUMPY_FUNCTIONS
     return (is_function or issubclass(kind, type)) and value.__name__ != name
 
 
@@ -66,8 +73,12 @@ def _list_parts(value: Any, scope: Scope) -> Iterable[object] | None:  # noqa: P
     kind: Any = type(value)
     if value is None or is_proxy(value):
         return ()
-    if kind in ATOMS or issubclass(kind, (enum.Enum, int, float, str)):
+    if kind in ATOMS or issubclass(kind, (enum.Enum, int, float, str, dt.tzinfo)):
         return None
+    if name_kind(value) in _VALUES:
+        return None
+    if kind is functools.partial:
+        return *value.args, *value.keywords.values()
     attributes = _read_attributes(value, scope).values()
     if issubclass(kind, dict):
         return itertools.chain(attributes, dict.values(value))

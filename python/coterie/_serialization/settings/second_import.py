@@ -10,6 +10,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Container, Mapping
 from importlib import import_module
 from multiprocessing import spawn
@@ -19,7 +20,7 @@ from typing import NamedTuple
 from coterie._base.borrowed import stdlib
 from coterie._base.system.libraries import THREAD_LIMITS
 from coterie._serialization import script
-from coterie._serialization.settings.digests import Digests, Variable, digest_module
+from coterie._serialization.settings.digests import SLICE, SLICES, Digests, Variable, digest_module
 from coterie._serialization.settings.libraries import is_django_ready, set_up_django
 from coterie._serialization.settings.values import Scope
 
@@ -34,7 +35,7 @@ class Import(NamedTuple):
 
 
 def find_repeated(first: Import, digests: Mapping[Variable, Container[bytes | None]]) -> set[Variable]:
-    """Return the variables to which another import gives one of these digests, or whose module it cannot import."""
+    """Return the variables to which another import gives one of these digests, or that it cannot judge."""
     repeated = _compare_with_import(first, digests, set(digests))
     if repeated:
         # Two imports within one second agree on a start time that has no fraction.
@@ -42,7 +43,14 @@ def find_repeated(first: Import, digests: Mapping[Variable, Container[bytes | No
         # They also agree on a worker's thread limits, which the pool has set and the program does not have.
         unlimited = {name: each for name, each in first.environment.items() if name not in THREAD_LIMITS}
         repeated = _compare_with_import(first._replace(environment=unlimited), digests, repeated)
-    return repeated
+    return repeated | _select_mixed(digests.keys() - repeated)
+
+
+def _select_mixed(varying: set[Variable]) -> set[Variable]:
+    """Return the slices of the containers that vary only in part. A changed setting may be in the same slice."""
+    owners = {(module, key): (module, key.rpartition(SLICE)[0]) for module, key in varying if SLICE in key}
+    counts = Counter(owners.values())
+    return {variable for variable, owner in owners.items() if counts[owner] < SLICES}
 
 
 def _compare_with_import(

@@ -68,6 +68,10 @@ config = Config()
 def work(): return config.rate
 """,
     "stamped_options": "OPTIONS = {'rate': 6, 'run': {'at': time.time()}}\ndef work(): return OPTIONS['rate']",
+    "stamped_command": "COMMAND = ['tool', str(uuid.uuid4())]\ndef work(): return 3 * len(COMMAND)",
+    "random_list": "NOISE = [random.random() for _ in range(600)]\ndef work(): return len(NOISE) // 100",
+    "random_table": "IDS = {n: uuid.uuid4().hex for n in range(600)}\ndef work(): return len(IDS) // 100",
+    "long_from_a_set": "WORDS = list(set(map(str, range(600))))\ndef work(): return len(WORDS) // 100",
     "thread_count": "THREADS = os.environ.get('OMP_NUM_THREADS', 'all')\ndef work(): return 6",
     "pydantic_config": "import pydantic\nclass C(pydantic.BaseModel): rate: int = 6\nconfig = C()\ndef work(): return config.rate",
     "from_environment": "RATE = int(os.environ.get('SHOP_RATE', 6))\nHOME = pathlib.Path.home()\ndef work(): return RATE",
@@ -110,6 +114,23 @@ CHANGED = {
         "import pydantic\nit = pydantic.create_model('C', rate=(int, 1), at=(float, time.time()))()",
         "it.rate = 2",
     ),
+    "stamped_position": ("it = [1, time.time()]", "it[0] = 2"),
+    "stamped_tuple": ("it = (1, time.time())", "it = (2, it[1])"),
+    "stamped_new_position": ("it = ['tool', uuid.uuid4().hex]", "it.append('-v')"),
+    "stamped_long_list": ("it = [time.time(), *range(1000)]", "it[1] = 2"),
+    "stamped_subclass": ("it = collections.OrderedDict(rate=1, at=time.time())", "it['rate'] = 2"),
+    "stamped_own_subclass": ("class C(dict): pass\nit = C(at=time.time()); it.rate = 1", "it.rate = 2"),
+    "stamped_numbers": ("it = {1: 1, (2, 3): time.time()}", "it[1] = 2"),
+    "stamped_long_dict": ("it = {str(n): n or time.time() for n in range(1000)}", "it['1'] = 2"),
+    "order": ("it = ['a', 'b']", "it.reverse()"),
+    "time_zone": ("import zoneinfo\nit = zoneinfo.ZoneInfo('UTC')", "it = zoneinfo.ZoneInfo('Asia/Tokyo')"),
+    "template": ("import string\nit = string.Template('a')", "it = string.Template('b')"),
+    "bound_argument": (
+        "it = functools.partial(round, ndigits=1)",
+        "it = functools.partial(round, ndigits=2)",
+    ),
+    "chosen_ufunc": ("import numpy\nit = numpy.sin", "it = numpy.cos"),
+    "chosen_reduction": ("import numpy\nit = numpy.mean", "it = numpy.median"),
     "words": ("it = {'a', 'b', 'c'}", "it.add('d')"),
     "namespace": ("it = argparse.Namespace(rate=1)", "it.rate = 2"),
     "ini_file": ("it = configparser.ConfigParser()\nit['a'] = {'b': '1'}", "it['a']['b'] = '2'"),
@@ -143,13 +164,14 @@ MAIN = """
 
 
 @pytest.mark.requires(package="pydantic")
-def test_ordinary_modules_run_and_each_changed_setting_is_refused(tmp_path):
-    modules = {f"with_{name}": source for name, source in MODULES.items()}
-    outcomes = json.loads(run_program(tmp_path, "joblib", "", MAIN % [*MODULES], **modules)[0])
-    assert {name: outcomes[name] for name in ORDINARY} == dict.fromkeys(ORDINARY, 6)
-    assert [
-        name for name in LIKE_SETTINGS | CHANGED if f": with_{name}.it. " not in str(outcomes[name])
-    ] == []
+@pytest.mark.parametrize("part", range(6))
+def test_ordinary_modules_run_and_each_changed_setting_is_refused(tmp_path, part):
+    names = [*MODULES][part::6]  # each refusal takes two more imports
+    modules = {f"with_{name}": MODULES[name] for name in names}
+    outcomes = json.loads(run_program(tmp_path, "joblib", "", MAIN % names, **modules)[0])
+    assert {name: outcomes[name] for name in names if name in ORDINARY and outcomes[name] != 6} == {}
+    changed = [name for name in names if name not in ORDINARY]
+    assert [name for name in changed if f": with_{name}.it. " not in str(outcomes[name])] == []
 
 
 def test_both_lines_of_the_refusal_work(tmp_path):
