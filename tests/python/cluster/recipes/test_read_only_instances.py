@@ -248,6 +248,7 @@ def test_a_value_that_contains_itself_prints_and_hashes(read):
     assert {number for number, _ in others} == {hash(value)}
 
 
+@pytest.mark.requires(package="orjson")
 @pytest.mark.parametrize("plain", [Order([{"a": [1]}]), Point(1), {"a": [Order([Point(1)])]}])
 def test_orjson_writes_a_dataclass(read, plain):
     orjson = pytest.importorskip("orjson")
