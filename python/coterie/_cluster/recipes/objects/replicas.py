@@ -71,8 +71,9 @@ class Replica:
                 f"a {self.kind.__name__} cannot be shared with codec={codec!r}, which does not store all of it"
             )
         self._held_ids: Container[int] | None = None
-        # The key prefix of the last snapshot that was made of this copy.
-        self._own_folder = ""
+        # The latest snapshots of this copy: each one's key prefix, with its number of commands. Two threads may save
+        # the same state at once, and either snapshot may be the one that is stored.
+        self._own_folders: dict[str, int] = {}
         if self.definition.stores_state:
             checked_names(self.kind)  # before any method can build a table
 
@@ -190,14 +191,15 @@ class Replica:
         # Different factories or migrations can give different states after the same number of commands.
         digest = definition.digest(self.state) if is_migrated or not commands else ""
         folder = folder_of(revision, unique, self.declared if definition.has_code else None, definition.tag)
-        self._own_folder = folder
+        self._own_folders = {each: count for each, count in self._own_folders.items() if count == commands}
+        self._own_folders[folder] = commands
         return Saved(Snapshot(revision, commands, interval_for(len(data)), digest, folder), data)
 
     def adopt(self, snapshot: Snapshot) -> bool:
         """Note a snapshot that some process has saved. Return False if this copy may differ, and has to load it."""
         self.history.interval = snapshot.interval
         definition = self.definition
-        if snapshot.folder == self._own_folder:
+        if snapshot.folder in self._own_folders:
             return True
         if definition.stores_state or definition.is_foreign(tag_of(snapshot.folder)):
             return False
