@@ -16,7 +16,6 @@ pub(crate) fn patch_between(old: &[u8], new: &[u8], limit: usize) -> Option<Vec<
 /// Return a state after some patches. Raise `ValueError` if they do not fit it.
 #[shielded]
 #[pyfunction]
-#[expect(clippy::needless_pass_by_value, reason = "PyO3 builds the list")]
 pub(crate) fn patch_apply(old: &[u8], patches: Vec<PyBackedBytes>) -> PyResult<Vec<u8>> {
     let patches: Vec<&[u8]> = patches.iter().map(AsRef::as_ref).collect();
     patch::apply(old, &patches).map_err(|error| PyValueError::new_err(error.to_string()))
