@@ -426,7 +426,7 @@ def test_chaos(shell: Shell) -> None:
     if not IS_LINUX:
         shell.session.skip("fault injection needs Linux")
     pytest(shell, f"-s {CHAOS_TESTS}", env={"COTERIE_CHAOS_SECONDS": setting("COTERIE_CHAOS_SECONDS", 40)})
-    pytest(shell, "tests/chaos/test_rate_limits.py")
+    pytest(shell, "tests/chaos/test_rate_limits.py tests/chaos/test_jobs.py")
 
 
 @check(TESTS, "test-all", "nightly")

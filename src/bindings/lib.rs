@@ -70,6 +70,8 @@ mod _coterie {
     #[pymodule_export]
     use super::cluster::rate::rate_decide;
     #[pymodule_export]
+    use super::cluster::scheduler::{QueueScheduler, queue_profile};
+    #[pymodule_export]
     use super::cluster::simulated::PySimulatedCluster;
     #[pymodule_export]
     use super::forks::{forks_generation, forks_note_hooks, forks_sleep, forks_watch};

@@ -25,6 +25,7 @@ mod replica;
 mod replica_worlds;
 mod ring;
 mod roles;
+mod scheduler;
 mod shrink;
 mod sim;
 mod store;

@@ -1,5 +1,7 @@
 """Workers run on etcd, which lacks some requests of a batch, and report to Sentry."""
 
+import time
+
 import pytest
 
 import coterie
@@ -21,6 +23,28 @@ def test_jobs_share_a_process(client):
     tasks.work(concurrency=8, processes=1, burst=True)
     assert [job.result(timeout=0) for job in jobs[1:]] == [1 / number for number in range(1, 40)]
     assert ([failure.tries for failure in tasks.failures()], tasks.queue.qsize()) == ([2], 0)
+
+
+@pytest.mark.ci
+def test_lines_limits_and_pauses_hold(client):
+    tasks = Tasks("limited", client)
+    clock = tasks.task(lambda: time.monotonic(), name="clock", concurrency=2)  # noqa: PLW0108 - the built-in has no signature
+    limited = tasks.task(abs, rate=2, per=3600)
+    paused = tasks.task(repr)
+    paused.pause()
+    lines = [clock.options(line=line).enqueue_many([()] * 5) for line in "abc"]
+    limited.enqueue_many(zip(range(5)))
+    paused.enqueue(1)
+    tasks.work(concurrency=8, processes=1, burst=True)
+    for jobs in lines:
+        times = [job.result(timeout=0) for job in jobs]
+        assert times == sorted(times)
+    counts = tasks.counts()
+    assert (counts.keys(), counts["abs"].waiting, counts["repr"].waits_for) == (
+        {"abs", "repr"},
+        3,
+        {"paused": 1},
+    )
 
 
 @pytest.mark.parametrize("reporter", ["worker", "log", "hook"])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import json
 import textwrap
+import time
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 from typing import Any
@@ -12,10 +13,11 @@ from typing import Any
 from coterie._cli._shared import Parser, complain, counted
 from coterie._cli.keys import escaped
 from coterie._cli.worker import add_module, open_stores
-from coterie._cluster.recipes.queues.backlog import PARKED, StoredItem, unchanged
+from coterie._cluster.recipes.queues.backlog import PARKED, StoredItem, line_of, refusal_in, unchanged
+from coterie._cluster.recipes.queues.survey import TaskCounts
 from coterie.exceptions import ConfigError, TaskError
 from coterie.tasks._api import Job, call_of, failures_of
-from coterie.tasks._parking import Line, read_paused_tasks
+from coterie.tasks._counts import count_tasks, paused_tasks
 from coterie.tasks._store import JobStore
 from coterie.tasks._values import with_tags
 
@@ -32,6 +34,15 @@ After --task NAME --pause, no worker starts a job of that task until --resume. R
 
 #: A job as --json prints it.
 _Row = dict[str, Any]
+
+# What a due job waits for, by the reasons of its task, and how that is printed.
+_WAITS_FOR = {"rate": "turn", "concurrency": "concurrency", "no worker": "worker"}
+_WAITS = {
+    "resume": ", paused",
+    "turn": ", rate-limited",
+    "concurrency": ", at its task's concurrency",
+    "worker": ", unknown to all workers",
+}
 
 
 def declare_jobs(command: Parser) -> None:
@@ -91,18 +102,16 @@ def _check(args: argparse.Namespace, ids: list[str] | None) -> None:
 
 def _pause_or_resume(stores: Iterable[JobStore], args: argparse.Namespace) -> None:
     # A task that the module has lost may still be paused.
-    lines = [
-        Line(it, args.task) for it in stores if it.has_task(args.task) or Line(it, args.task).is_paused()
-    ]
-    if not lines:
+    chosen = [it for it in stores if it.has_task(args.task) or it.is_paused(args.task) or args.module is None]
+    if not chosen:
         raise ConfigError(
             f"the module has no task {args.task!r}: give its name, or in Django its dotted path"
         )
-    for line in lines:
+    for store in chosen:
         if args.pause:
-            line.pause()
+            store.pause(args.task)
         else:
-            line.resume()
+            store.resume(args.task)
     verb = "paused" if args.pause else "resumed"
     print(json.dumps({"task": args.task, "paused": args.pause}) if args.json else f"{verb} {args.task}")
 
@@ -123,10 +132,11 @@ def _select(stores: Iterable[JobStore], args: argparse.Namespace) -> Iterator[tu
 
 def _read_live_jobs(store: JobStore, status: str) -> list[_Row]:
     """Return the waiting or the running jobs, as of one revision."""
-    entries = store.client.kv.range(store.keys.live)
+    entries = store.client.kv.range(store.keys.watched)
     consumers = {entry.key for entry in entries if entry.key.startswith(store.keys.consumers)}
-    items = sorted(StoredItem.of(entry) for entry in entries if entry.key not in consumers)
-    paused, _ = read_paused_tasks(store)
+    items = sorted(StoredItem.of(it) for it in entries if it.key.startswith(store.keys.item_prefixes))
+    counts = count_tasks(store) if status == "waiting" else {}
+    paused = paused_tasks(store)
     rows = []
     for item in items:
         if (store.keys.consumer(item.consumer) in consumers) == (status == "running"):
@@ -137,9 +147,24 @@ def _read_live_jobs(store: JobStore, status: str) -> list[_Row]:
             rows.append(
                 {"id": id, "task": task, "args": args, "kwargs": kwargs, "tries": item.tries, "due": due}
             )
-            if status == "waiting" and (task in paused or item.due == PARKED):
-                rows[-1]["waits_for"] = "resume" if task in paused else "turn"
+            if (line := line_of(item.value)) is not None:
+                rows[-1]["line"] = line
+            if status == "waiting" and task in paused:
+                rows[-1]["waits_for"] = "resume"
+            elif task in counts:
+                rows[-1] |= _why_waiting(store, item, counts[task])
     return rows
+
+
+def _why_waiting(store: JobStore, item: StoredItem, counts: TaskCounts) -> _Row:
+    if counts.refusal:
+        ticket = store.client.kv.get(store.keys.tickets + item.name, b"")
+        if refusal := refusal_in(ticket, item):
+            return {"waits_for": "worker", "refusal": refusal, "due": None}
+    if item.due != PARKED and item.due > time.time():
+        return {}
+    names = [name for reason, name in _WAITS_FOR.items() if reason in counts.waits_for]
+    return {"waits_for": names[0]} if names else {}
 
 
 def _print_job(row: _Row, status: str) -> None:
@@ -151,7 +176,10 @@ def _print_job(row: _Row, status: str) -> None:
         state = f"runs in try {row['tries']}"
     else:
         state = f"waits for try {row['tries'] + 1}" + (f", due {row['due']}" if row["due"] else "")
-        state += {"resume": ", paused", "turn": ", rate-limited"}.get(row.get("waits_for", ""), "")
+        state += f", in the line {row['line']}" if "line" in row else ""
+        state += (
+            f", because {row['refusal']}" if "refusal" in row else _WAITS.get(row.get("waits_for", ""), "")
+        )
     print(escaped(f"{row['id']} {call} {state}".encode(errors="replace")))
     if status == "failed":
         details = escaped((row["traceback"] or row["reason"]).encode(errors="replace"), keep="\n")

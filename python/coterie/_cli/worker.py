@@ -29,7 +29,7 @@ from coterie._cluster.connect.following import connect_following, shared_client
 from coterie.exceptions import ConfigError
 from coterie.tasks import _logs, _modules, _worker
 from coterie.tasks._plans import plan_for
-from coterie.tasks._store import JobStore, worker_client
+from coterie.tasks._store import DEFAULT_RESULT_TTL, JobStore, worker_client
 from coterie.tasks._worker import Options
 
 _HELP = """
@@ -48,7 +48,7 @@ _Loaders = dict[JobStore, Callable[[], JobStore]]
 def declare_worker(command: Parser) -> None:
     """Add the command's description and arguments."""
     command.describe(_HELP)
-    add_module(command)
+    add_module(command, is_required=True)
     command.add_argument("--concurrency", type=whole_number, help="jobs at a time (default: one per CPU)")
     command.add_argument(
         "--processes",
@@ -85,11 +85,12 @@ def run_worker(args: argparse.Namespace) -> None:
             _worker.run_worker(plans, options)
 
 
-def add_module(command: Parser) -> None:
+def add_module(command: Parser, *, is_required: bool = False) -> None:
     """Add the arguments that choose the queues."""
     command.add_argument(
         "module",
         metavar="MODULE",
+        nargs=None if is_required else "?",
         help="the module with the Tasks object, or Django's settings module, in this directory or on Python's path; "
         "MODULE:NAME chooses an object, or an alias in TASKS",
     )
@@ -98,13 +99,16 @@ def add_module(command: Parser) -> None:
         action="append",
         default=[],
         metavar="NAME",
-        help="with Django's settings, a queue of the backend; may be repeated (default: all of its QUEUES)",
+        help="with Django's settings, a queue of the backend; may be repeated (default: all of its QUEUES)"
+        + ("" if is_required else ". Without MODULE, the name of any queue"),
     )
 
 
 @contextlib.contextmanager
 def open_stores(args: argparse.Namespace, *, runs_jobs: bool = False) -> Iterator[_Loaders]:
     """Provide the stores that a command names, each with a function that imports it."""
+    if args.module is None and not args.queue:
+        args.commands[args.command].error("give MODULE, or the name of a queue with --queue")
     # The module may have an address of its own. Then nothing must dial the default one.
     is_lazy = args.url == DEFAULT_URL
     # A worker's caches connect first, so that a new store gets their bound on its history.
@@ -151,7 +155,14 @@ def _host_local_caches() -> None:
                 shared_client(location, history_bytes=history_bytes_for(cache))
 
 
-def _load(target: str, queues: list[str]) -> _Loaders:
+def _without_tasks(queue: str) -> tuple[JobStore, Callable[[], JobStore]]:
+    store = JobStore(queue, None, DEFAULT_RESULT_TTL, {})
+    return store, lambda: store
+
+
+def _load(target: str | None, queues: list[str]) -> _Loaders:
+    if target is None:
+        return dict(map(_without_tasks, queues))
     path, _, name = target.partition(":")
     if Path(target).is_absolute():
         path = target  # the colon may be that of a drive

@@ -12,13 +12,14 @@ from coterie._cli.keys import escaped
 from coterie._cli.worker import add_module, open_stores
 from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.client.holders import Label
-from coterie._cluster.recipes.queues.survey import QueueSurvey
+from coterie._cluster.recipes.queues.survey import QueueSurvey, TaskCounts, oldest_due_age
 from coterie.tasks._api import call_of
-from coterie.tasks._parking import read_paused_tasks
+from coterie.tasks._counts import describe_waiting, paused_tasks
 from coterie.tasks._store import JobStore
 
 _HELP = """
-Prints for each queue how long its oldest due job has waited, its paused tasks, and its workers with their jobs.
+Prints for each queue how long its oldest due job has waited, how many jobs of each task wait and why, its paused
+tasks, and its workers with their jobs.
 
 A job is due when it is enqueued, or when its delay ends, even if a pause or a rate limit holds it back. Its age
 compares this machine's clock with that of the program that enqueued it. A dead worker is listed until its ttl ends.
@@ -26,8 +27,9 @@ compares this machine's clock with that of the program that enqueued it. A dead 
 Release 0.9.0 and earlier store neither the host of a worker nor the time of a job. So such a worker has only an
 id, and the age is unknown while such a job is due.
 
-With --json, each queue is one line with the fields queue, oldest_due_seconds, paused and workers. A worker has id,
-host, pid, since (seconds since 1970) and jobs, and a job has id, task and try. What is unknown is null.
+With --json, each queue is one line with the fields queue, oldest_due_seconds, tasks, paused and workers. Each of the
+tasks has the fields of coterie.tasks.TaskCounts. A worker has id, host, pid, since (seconds since 1970) and jobs, and
+a job has id, task and try. What is unknown is null.
 """
 
 #: A queue or a worker as --json prints it.
@@ -54,7 +56,7 @@ def run_workers(args: argparse.Namespace) -> None:
 def _read_queue(store: JobStore) -> _Row:
     context = context_of(store.client)
     survey = QueueSurvey(context.core, store.keys, context.timeout)
-    age = survey.oldest_due_age()
+    counts = survey.count_tasks() or {}
     items = survey.items_in_progress()
     workers = []
     for id, label in survey.consumers:
@@ -64,8 +66,13 @@ def _read_queue(store: JobStore) -> _Row:
         ]
         process = dict.fromkeys(Label._fields) if label is None else label._asdict()
         workers.append({"id": id, **process, "jobs": jobs})
-    paused, _ = read_paused_tasks(store)
-    return {"queue": store.name, "oldest_due_seconds": age, "paused": sorted(paused), "workers": workers}
+    return {
+        "queue": store.name,
+        "oldest_due_seconds": oldest_due_age(counts),
+        "tasks": {task: each._asdict() for task, each in counts.items()},
+        "paused": paused_tasks(store),
+        "workers": workers,
+    }
 
 
 def _print_queue(queue: _Row) -> None:
@@ -74,6 +81,12 @@ def _print_queue(queue: _Row) -> None:
     else:
         waiting = f"the oldest due job has waited {timedelta(seconds=round(age))}" if age else "no job is due"
     _print(f"{queue['queue']}: {counted(len(queue['workers']), 'worker')}; {waiting}")
+    for task, fields in queue["tasks"].items():
+        counts = TaskCounts(**fields)
+        age = counts.oldest_due_seconds
+        oldest = f"; the oldest has been due for {timedelta(seconds=round(age))}" if age else ""
+        others = f"{counts.running} running, {counts.failed} failed"
+        _print(f"  {task or 'items that are no jobs'}: {describe_waiting(counts)}, {others}{oldest}")
     for task in queue["paused"]:
         _print(f"  the task {task} is paused")
     for worker in queue["workers"]:

@@ -4,7 +4,7 @@
 # The worker's process: `_worker` has a thread for each process, which `_processes` starts and watches by a `_plans.Plan`.
 # `_dispatching` takes the jobs for their slots. `_settling` begins each try and stores its end, of which `_events` tells
 # the log and `_metrics`. `_schedules` enqueues periodic jobs.
-# `_admission` applies pauses and rate limits to the jobs that were taken, and `_parking` sets aside those that must wait.
+# The store's scheduler decides which jobs may start, and `_counts` tells why the others wait.
 # A job's process: `_child` is its main function, `_shared_child` fills several slots, and `_running` calls hooks and task.
 # `_protocol` has the messages between the two.
 # `_draining` runs jobs in the process of a test. `_framework` has what workers and drains do for Django, and the modules
@@ -17,16 +17,18 @@
 # - To *settle* a try is to store its end: the job is done, has failed, or is due again.
 # - The *stage* of a try says how it ends if it is cut short now: as not started, as failed, or as given up.
 # - To *drain* is to run all jobs in the calling process, without waiting for their delays.
-# - A *turn* is a rate limit's permission to start one try. A job that lacks one, or is paused, is *parked*.
+# - A *turn* is a rate limit's permission to start one try.
+# - A *line* is a name. The jobs that have the same line run one at a time, and in order.
 # - A *slot* is a process's capacity for one job at a time.
 
 from typing import TYPE_CHECKING
 
 from coterie._base import exports
+from coterie._cluster.recipes.queues.survey import TaskCounts
 from coterie.tasks._api import Failure, Job, Task, Tasks
 from coterie.tasks._running import Postpone, RunningJob, current_job
 
-__all__ = ["Failure", "Job", "Postpone", "RunningJob", "Task", "Tasks", "current_job"]
+__all__ = ["Failure", "Job", "Postpone", "RunningJob", "Task", "TaskCounts", "Tasks", "current_job"]
 
 # `__all__` omits these, because they can be imported only where Django is installed.
 _DJANGO_NAMES = {"DjangoBackend": "coterie.tasks._django", "DjangoTestRunner": "coterie.tasks._django_tests"}

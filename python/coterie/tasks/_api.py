@@ -8,7 +8,6 @@ import inspect
 import json
 import operator
 import sys
-import time
 from collections.abc import Awaitable, Callable, Iterable
 from datetime import datetime, timedelta, tzinfo
 from math import inf
@@ -19,24 +18,28 @@ from coterie._base.durations import in_seconds
 from coterie._cluster.client.arguments import refused, seconds, text, wait_timeout, whole_number
 from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.client.holds import checked_ttl
+from coterie._cluster.client.keys import prefix_of
 from coterie._cluster.connect.interface_sync import Client, WorkQueue
 from coterie._cluster.recipes.caches.results import DEFAULT_RESERVE
-from coterie._cluster.recipes.queues.backlog import StoredItem, checked_delay, unchanged
+from coterie._cluster.recipes.queues.backlog import At, StoredItem, checked_delay, unchanged
 from coterie._cluster.recipes.queues.queues_sync import producer_of
+from coterie._cluster.recipes.queues.survey import TaskCounts
 from coterie._cluster.recipes.queues.tested import note_enqueued
 from coterie._serialization.settings.named import parse_selection
 from coterie.exceptions import ConfigError
 from coterie.tasks import _loops as loops, _requests_sync as requests
+from coterie.tasks._batches import Batches
 from coterie.tasks._cells import may_replace_task, note_task, with_hook
+from coterie.tasks._counts import count_tasks
 from coterie.tasks._draining import Drain
 from coterie.tasks._modules import HasStore, running_module
-from coterie.tasks._parking import Line
 from coterie.tasks._plans import Plan, plan_for
 from coterie.tasks._schedules import Cron, Scheduler
 from coterie.tasks._simulated import SimulatedJobProcess
 from coterie.tasks._states import JobStatus
 from coterie.tasks._store import (
     DEFAULT_BUDGET,
+    DEFAULT_RESULT_TTL,
     Hook,
     JobStore,
     TaskSpec,
@@ -94,7 +97,7 @@ class Tasks(HasStore):
         name: str = "tasks",
         client: Client | None = None,
         *,
-        result_ttl: float | timedelta = 600.0,
+        result_ttl: float | timedelta = DEFAULT_RESULT_TTL,
         result_budget: int | str = DEFAULT_BUDGET,
         reserve: float = DEFAULT_RESERVE,
         **settings: object,
@@ -134,6 +137,8 @@ class Tasks(HasStore):
         max_lateness: float | timedelta | None = None,
         rate: int | None = None,
         per: float | timedelta | None = None,
+        rate_name: str | None = None,
+        concurrency: int | None = None,
     ) -> Callable[[Callable[P, R]], Task[P, R]]: ...
     def task(
         self,
@@ -151,6 +156,8 @@ class Tasks(HasStore):
         max_lateness: float | timedelta | None = None,
         rate: int | None = None,
         per: float | timedelta | None = None,
+        rate_name: str | None = None,
+        concurrency: int | None = None,
     ) -> object:
         """Register a function as a task. Use it as a decorator, with or without arguments.
 
@@ -191,14 +198,19 @@ class Tasks(HasStore):
         rate, per
             All workers together start at most `rate` tries in any `per` seconds. A job that waits for its turn uses no
             try and no slot, and keeps its place among the task's jobs. `drain` ignores the limit.
+        rate_name
+            Lets the task share its allowance with other tasks, and with ``client.rate_limit(rate_name, rate, per=per)``.
+            All of them need the same `per`.
+        concurrency
+            At most this many of the task's jobs run at a time, over all workers. If workers differ in this number or in
+            `rate`, the lowest holds.
         """
         if function is None:
             limits: dict[str, Any] = {"time_limit": time_limit, "tries": tries, "max_lateness": max_lateness}
             schedule: dict[str, Any] = {"every": every, "cron": cron, "timezone": timezone}
             limits["retry_delays"] = None if retry_delays is None else _checked_delays(retry_delays)
-            return functools.partial(
-                self.task, name=name, priority=priority, rate=rate, per=per, **limits, **schedule
-            )
+            limits |= {"rate": rate, "per": per, "rate_name": rate_name, "concurrency": concurrency}
+            return functools.partial(self.task, name=name, priority=priority, **limits, **schedule)
         if not callable(function):
             raise refused("function", function, "a function; give a name as name=…")
         name = function.__name__ if name is None else text("name", name)
@@ -221,6 +233,8 @@ class Tasks(HasStore):
         spec.priority = operator.index(priority)
         spec.max_lateness = optional_seconds("max_lateness", max_lateness) or inf
         spec.rate = _checked_rate(name, rate, per)
+        spec.rate_name = None if rate_name is None else _checked_rate_name(self._store, spec, rate_name)
+        spec.concurrency = optional_count("concurrency", concurrency)
         spec.cron = None if cron is None else Cron(cron, timezone)
         if spec.every or spec.cron:
             spec.encoded((), {})
@@ -258,6 +272,13 @@ class Tasks(HasStore):
         """Return the jobs that have failed for good, oldest first."""
         return failures_of(self._store)
 
+    def counts(self) -> dict[str, TaskCounts]:
+        """Return for each task that has jobs how many wait, run and have failed, and why they wait.
+
+        Members answer at once, however long the queue is. On etcd, the call reads the whole queue.
+        """
+        return count_tasks(self._store)
+
     def job(self, id: str) -> Job[Any]:
         """Return the job with this `Job.id`, for example in another process."""
         return Job(self._store, text("id", id))
@@ -281,7 +302,7 @@ class Tasks(HasStore):
         the worker serves metrics for Prometheus and health checks.
 
         `time_limit` applies to tasks that have no time limit of their own. A process is replaced after `max_jobs` jobs.
-        With `burst`, the call returns as soon as no job is due. After Ctrl-C, the call takes no more jobs, and returns
+        With `burst`, the call returns as soon as no job can start. After Ctrl-C, the call takes no more jobs, and returns
         when the running jobs have ended. A second Ctrl-C kills the running jobs, and returns them to the queue without
         using up a try; a job with only one try fails instead.
 
@@ -433,13 +454,77 @@ class Task(Generic[P, R_co]):
         """
         return Job(self._store, await loops.put(self._store, *self._new_job(args, kwargs)))
 
+    @overload
+    def enqueue_many(
+        self: Task[P, Awaitable[R]], arguments: Iterable[tuple[Any, ...]], /
+    ) -> list[Job[R]]: ...
+    @overload
+    def enqueue_many(self, arguments: Iterable[tuple[Any, ...]], /) -> list[Job[R_co]]: ...
+    def enqueue_many(self, arguments: Iterable[tuple[Any, ...]], /) -> list[Job[Any]]:
+        """Add a job for each tuple of arguments, in this order, and return the jobs.
+
+        All arguments are checked before the first job is stored. If the call fails later, its `coterie.CoterieError`
+        has two lists of job ids: the first jobs are `stored`, the next are `uncertain`, and the others are not stored.
+
+        Examples
+        --------
+        >>> import coterie
+        >>> from coterie.tasks import Tasks
+        >>> with coterie.connect("memory:") as client:
+        ...     tasks = Tasks("numbers", client)
+        ...     jobs = tasks.task(divmod).enqueue_many([(7, 2), (9, 4)])
+        ...     tasks.drain()
+        ...     print([job.result() for job in jobs])
+        [(3, 1), (2, 1)]
+        """
+        batches = self._new_batches(arguments)
+        with batches.reporting():
+            for batch in batches:
+                self._store.add(*batch)
+        return [Job(self._store, id) for id in batches.ids]
+
+    @overload
+    async def aenqueue_many(
+        self: Task[P, Awaitable[R]], arguments: Iterable[tuple[Any, ...]], /
+    ) -> list[Job[R]]: ...
+    @overload
+    async def aenqueue_many(self, arguments: Iterable[tuple[Any, ...]], /) -> list[Job[R_co]]: ...
+    async def aenqueue_many(self, arguments: Iterable[tuple[Any, ...]], /) -> list[Job[Any]]:
+        """Do as `enqueue_many` does, without blocking the event loop while the jobs are stored."""
+        batches = self._new_batches(arguments)
+        with batches.reporting():
+            for batch in batches:
+                await loops.add(self._store, *batch)
+        return [Job(self._store, id) for id in batches.ids]
+
+    def _new_batches(self, arguments: Iterable[tuple[Any, ...]]) -> Batches:
+        if "key" in self._options:
+            raise ConfigError(f"the jobs of {self.name!r} cannot all have one key=: call enqueue for each")
+        spec, line, options = self._settings()
+        values = []
+        for args in arguments:
+            if not isinstance(args, (tuple, list)):
+                raise TypeError(
+                    f"enqueue_many needs a tuple of arguments for each job, not {type(args).__name__}: "
+                    "for one argument, pass zip(values)"
+                )
+            values.append(spec.encoded(args, {}, line))
+        keys = self._store.keys
+        prefix = keys.item_prefixes[line is not None]
+        return Batches(keys.new_items(values, options["priority"], options.get("delay", 0.0), prefix))
+
     def _new_job(self, args: tuple[object, ...], kwargs: dict[str, object]) -> tuple[bytes, dict[str, Any]]:
         """Return the value of a job's item, and the options to put it with."""
+        spec, line, options = self._settings()
+        return spec.encoded(args, kwargs, line), options
+
+    def _settings(self) -> tuple[TaskSpec, str | None, dict[str, Any]]:
+        """Return the definition, the line and the other options of a job that is enqueued now."""
         spec = self._latest_spec()
         options = {"priority": spec.priority, **self._options}
         if isinstance(at := options.get("delay"), datetime):
-            options["delay"] = max(at.timestamp() - time.time(), 0.0)
-        return spec.encoded(args, kwargs), options
+            options["delay"] = At(at.timestamp())
+        return spec, options.pop("line", None), options
 
     def options(
         self,
@@ -448,10 +533,14 @@ class Task(Generic[P, R_co]):
         delay: float | timedelta | None = None,
         at: datetime | None = None,
         key: str | None = None,
+        line: str | None = None,
     ) -> Self:
         """Return a variant of this task whose `enqueue` passes these options to `coterie.client.WorkQueue.put`.
 
         Instead of a `delay`, give the time `at` which a job is due, with its time zone. A past time means at once.
+
+        The jobs that have the same `line` run one at a time and in order, whatever their tasks and priorities. A job
+        joins its line when it is due, and holds it from its first start until it is done or has failed for good.
         """
         if at is not None and delay is not None:
             raise ConfigError(f"the task {self.name!r} has both delay= and at=: remove one of them")
@@ -459,8 +548,9 @@ class Task(Generic[P, R_co]):
             raise refused("at", at, "a datetime with a time zone; astimezone() adds the local one")
         due = at if delay is None else checked_delay("delay", delay)
         key = None if key is None else json.dumps([self.name, text("key", key)])
+        line = None if line is None else _checked_line(line)
         task: Self = copy.copy(self)
-        given = {"priority": priority, "delay": due, "key": key}
+        given = {"priority": priority, "delay": due, "key": key, "line": line}
         task._options = self._options | {name: value for name, value in given.items() if value is not None}
         return task
 
@@ -480,15 +570,15 @@ class Task(Generic[P, R_co]):
         ...     print(task.is_paused(), job.status())
         True waiting
         """
-        Line(self._store, self.name).pause()
+        self._store.pause(self.name)
 
     def resume(self) -> None:
         """End a `pause`. The jobs keep their places in the queue."""
-        Line(self._store, self.name).resume()
+        self._store.resume(self.name)
 
     def is_paused(self) -> bool:
         """Return whether the task is paused."""
-        return Line(self._store, self.name).is_paused()
+        return self._store.is_paused(self.name)
 
     def __repr__(self) -> str:
         return f"<Task {self.name!r} of {self._store!r}>"
@@ -563,7 +653,7 @@ class Job(Generic[R]):
         status, _, failure, *_ = store.read(self.id)
         if failure is None or status != "failed":
             return False
-        item = store.keys.revived(failure)._replace(key=store.keys.items + failure.name)
+        item = store.keys.revived(failure)._replace(key=store.keys.prefix_for(failure.value) + failure.name)
         note_enqueued(item.key)
         return producer_of(store.queue).add([unchanged(failure)], store.keys.revival(failure, item))
 
@@ -668,6 +758,31 @@ def _checked_rate(task: str, rate: int | None, per: float | timedelta | None) ->
     if rate is None or per is None:
         raise ConfigError(f"the task {task!r} needs both rate= and per=, as in rate=100, per=60")
     return whole_number("rate", rate, 1), checked_ttl(per, "per")
+
+
+def _checked_rate_name(store: JobStore, task: TaskSpec, name: str) -> str:
+    if task.rate is None:
+        raise ConfigError(f"the task {task.name!r} has rate_name= but no limit: add rate= and per=")
+    prefix_of("rate_limits", text("rate_name", name))  # refuses what `Client.rate_limit` refuses
+    for other in store.tasks.values():
+        if (
+            other.name != task.name
+            and other.rate_name == name
+            and other.rate
+            and other.rate[1] != task.rate[1]
+        ):
+            raise ConfigError(
+                f"the tasks {other.name!r} and {task.name!r} share the rate limit {name!r}: give both the same per="
+            )
+    return name
+
+
+def _checked_line(line: str) -> str:
+    try:
+        text("line", line).encode()
+    except UnicodeEncodeError:  # the scheduler could not read it
+        raise refused("line", line, "text without lone surrogates") from None
+    return str.__str__(line)
 
 
 def _checked_hook(hook: Hook) -> Hook:

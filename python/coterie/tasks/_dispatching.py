@@ -13,7 +13,9 @@ from dataclasses import dataclass
 from queue import Empty, SimpleQueue
 from typing import Any
 
-from coterie._cluster.recipes.queues.workers import BatchTaker
+from coterie._cluster.connect.interface_sync import WorkItem
+from coterie._cluster.recipes.queues.items import return_later
+from coterie._cluster.recipes.queues.workers import Result
 from coterie.exceptions import WorkerDiedError
 from coterie.tasks._processes import JobProcess, Loss
 from coterie.tasks._running import Outcome, outcome_of
@@ -39,8 +41,8 @@ class Supervision:
 class Dispatcher:
     """The slots of all processes of one queue.
 
-    One thread calls `run`, which takes a job for each free slot. Each process has a thread that calls `serve`. When a job
-    ends, the next one is taken while another thread stores the end, so that the members sync both together.
+    One thread calls `run`, which takes a job for each free slot. Each process has a thread that calls `serve`. Another
+    thread stores the ends of jobs, and takes the next jobs with the same request.
 
     If a process with several slots dies, its jobs are tried *alone*, in a process with one slot. They keep their slots.
     A job that has only one try fails instead, if it has started.
@@ -50,6 +52,7 @@ class Dispatcher:
         self, settler: Settler, slots: Sequence[int], max_jobs: int | None, worker: Supervision
     ) -> None:
         self._settler = settler
+        self._taker = settler.taker
         self._slots = sum(slots)
         self._shared_processes = sum(each > 1 for each in slots)
         self._max_jobs = max_jobs
@@ -61,6 +64,8 @@ class Dispatcher:
         # The numbers of jobs that have a slot, and of jobs whose ends are not stored.
         self._used = 0
         self._held = 0
+        # The number of slots for which an open request takes jobs.
+        self._reserved = 0
         self._is_closed = False
         # The latest jobs that went back to the queue because of another job's time limit.
         self._requeued = collections.deque[str](maxlen=4 * self._slots)
@@ -73,15 +78,14 @@ class Dispatcher:
     # Taking jobs
 
     def run(self, *, waits: bool) -> None:
-        """Take jobs until the worker stops, or unless it `waits`, until none is due. Return when their ends are stored."""
+        """Take jobs until the worker stops, or unless it `waits`, until none can start. Return when their ends are stored."""
         with contextlib.ExitStack() as stack:
             try:
-                taker = stack.enter_context(contextlib.closing(BatchTaker(self._settler.queue)))
                 stack.enter_context(_serving("coterie-results", self._write, self._writes, 1))
                 stack.enter_context(
                     _serving("coterie-isolation", self._isolate, self._isolated, self._shared_processes)
                 )
-                while self._worker.guard(functools.partial(self._fill_slots, taker, waits=waits)):
+                while self._worker.guard(functools.partial(self._fill_slots, waits=waits)):
                     pass
             finally:
                 self._close()
@@ -91,45 +95,64 @@ class Dispatcher:
         with self._changed:
             self._changed.notify()
 
-    def _fill_slots(self, taker: BatchTaker, *, waits: bool) -> None:
+    def _fill_slots(self, *, waits: bool) -> None:
         """Wait for free slots, and start jobs in them. Raise `Empty` when no more jobs are to be taken."""
         with self._changed:
             self._changed.wait_for(lambda: self._count_free() or self._worker.stopping.is_set())
-            free = self._count_free()
-            held = self._held
         if self._worker.stopping.is_set():
             raise Empty
-        if not free:  # a process has just stopped accepting jobs
-            return
-        try:
-            items = taker.take(free, waits=waits)
-        except Empty:
+        if waits:
+            self._taker.await_item()
+        held = self._held
+        with self._reserving() as (free, items):
+            if not free:  # the slots were filled meanwhile, or a process has stopped accepting jobs
+                return
+            items.extend(self._taker.take(free))
+        if not (waits or items):
             if not held:
-                raise
-            # A running job may enqueue another, or be due again.
+                raise Empty
+            # A running job may enqueue another, free its line, or be due again.
             with self._changed:
                 self._changed.wait_for(lambda: self._held < held, timeout=1)
-            return
+
+    def _finish_and_fill_slots(self, results: Sequence[Result]) -> Sequence[bool]:
+        with self._reserving(takes=self._taker.takes_when_finishing) as (free, items):
+            removed, taken = self._taker.exchange(results, free)
+            items.extend(taken)
+        return removed
+
+    @contextlib.contextmanager
+    def _reserving(self, *, takes: bool = True) -> Iterator[tuple[int, list[WorkItem]]]:
+        """Reserve the free slots, and provide their number and a list. Then start the jobs in that list."""
+        with self._changed:
+            free = self._count_free() if takes and not self._worker.stopping.is_set() else 0
+            self._reserved += free
+        items: list[WorkItem] = []
         tries = []
+        begun = 0
         try:
-            for item in self._settler.admission.admit(items):
+            yield free, items
+            for begun, item in enumerate(items, 1):  # noqa: B007 - used after an error
                 if (current := self._settler.begin(item)) is not None:
-                    tries.append(current)  # noqa: PERF401 - those before an error must still run
+                    tries.append(current)
         finally:
-            self._start(tries)
+            for item in items[begun:]:
+                return_later(item)
+            self._start(tries, free)
 
     def _count_free(self) -> int:
-        if self._used == self._slots:
+        if self._used + self._reserved == self._slots or self._is_closed:
             return 0
         room = sum(map(self._room_in, self._processes))
-        return min(room, self._slots - self._used, 2 * self._slots - self._held)
+        return max(min(room, self._slots - self._used, 2 * self._slots - self._held) - self._reserved, 0)
 
     def _room_in(self, process: JobProcess) -> int:
         room = process.slots - self._processes[process] if process.accepts_jobs else 0
         return room if self._max_jobs is None else min(room, self._max_jobs - process.jobs)
 
-    def _start(self, tries: list[Try]) -> None:
+    def _start(self, tries: list[Try], reserved: int) -> None:
         with self._changed:
+            self._reserved -= reserved
             self._used += len(tries)
             self._held += len(tries)
             alone = [each for each in tries if self._must_run_alone(each)]
@@ -144,8 +167,8 @@ class Dispatcher:
 
     def _must_run_alone(self, current: Try) -> bool:
         attempt = current.attempt
-        may_have_run = attempt.number > 1 or self._settler.admission.needs_turn(attempt.value)
-        return may_have_run and attempt.job in self._run_alone
+        is_suspect = attempt.job in self._run_alone
+        return is_suspect and (attempt.number > 1 or self._settler.needs_turn(attempt.value))
 
     def _distribute(self, tries: list[Try]) -> tuple[dict[JobProcess, list[Try]], list[Try]]:
         """Give each try a slot in the process with the most room. Also return the tries that get none."""
@@ -221,6 +244,7 @@ class Dispatcher:
         with self._changed:
             self._held -= 1
             self._free_slots(process, 1)
+            self._changed.notify()
 
     def _on_loss(self, loss: Loss) -> None:
         """Try jobs again: alone if any of them may have killed their process, and otherwise through the queue."""
@@ -240,7 +264,7 @@ class Dispatcher:
                 is_requeued = loss.is_explained and current.attempt.job not in self._requeued
                 if is_requeued:
                     self._requeued.append(current.attempt.job)
-                elif is_requeued := self._settler.admission.needs_turn(current.attempt.value):
+                elif is_requeued := self._settler.needs_turn(current.attempt.value):
                     self._run_alone.append(current.attempt.job)  # when the queue has given it a new turn
             if is_requeued:
                 self._end_later(None, [(current, _REQUEUED)])
@@ -264,6 +288,8 @@ class Dispatcher:
         """Free the slots of some tries, and store their ends in the background."""
         with self._changed:
             self._free_slots(process, len(endings))
+            if not self._taker.takes_when_finishing:
+                self._changed.notify()
         self._writes.put(([], endings))
 
     def _free_slots(self, process: JobProcess | None, count: int) -> None:
@@ -271,7 +297,6 @@ class Dispatcher:
         if process is not None and process in self._processes:
             self._processes[process] -= count
             self._stop_if_finished(process)
-        self._changed.notify()
 
     def _write(self) -> None:
         """Store all that has happened during the previous write, so that batches grow with the load."""
@@ -284,7 +309,7 @@ class Dispatcher:
             ended = {current for current, _ in endings}
             if running := [current for current in running if current not in ended]:
                 self._worker.guard(functools.partial(self._settler.store_starts, running))
-            self._worker.guard(functools.partial(self._settler.end, endings))
+            self._worker.guard(functools.partial(self._settler.end, endings, self._finish_and_fill_slots))
             with self._changed:
                 self._held -= len(endings)
                 if self._used < self._slots:  # otherwise, `run` could not go on

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import os
 import sys
-import time
+from collections.abc import Sequence
 from queue import Empty
 
 from coterie._base import simulated
 from coterie._base.borrowed import stdlib
 from coterie._cluster.client.connections import origin_of
 from coterie._cluster.client.contexts_sync import context_of
+from coterie._cluster.client.values import Entry
 from coterie._cluster.connect.interface_sync import WorkItem
-from coterie._cluster.recipes.queues.backlog import StoredItem
+from coterie._cluster.recipes.queues.backlog import StoredItem, task_of
+from coterie._cluster.recipes.queues.scheduling import Backlog, Profile, new_request
 from coterie._cluster.recipes.queues.tested import enqueue_listeners
 from coterie._cluster.recipes.queues.workers import take_exactly
 from coterie.tasks import _framework as framework
@@ -27,9 +29,10 @@ _tested_items: set[bytes] = set()
 class AllJobs:
     """All jobs of a store."""
 
-    def __init__(self, store: JobStore) -> None:
+    def __init__(self, store: JobStore, *, ignores_rates: bool) -> None:
         self.store = store
-        self.queue = store.worker_queue()
+        # A job may register further tasks, so the drain does not list those that it knows.
+        self.queue = store.worker_queue(takes_all=True, ignores_rates=ignores_rates)
 
     def take(self) -> WorkItem | None:
         """Take the first job that is due."""
@@ -44,41 +47,53 @@ class AllJobs:
 
     def read(self) -> list[StoredItem]:
         """Return the jobs as they are stored."""
-        return [*map(StoredItem.of, self.store.client.kv.range(self.store.keys.items))]
+        return [*map(StoredItem.of, self._read_entries())]
+
+    def _read_entries(self) -> list[Entry]:
+        kv = self.store.client.kv
+        return [entry for prefix in self.store.keys.item_prefixes for entry in kv.range(prefix)]
 
 
 class TestedJobs(AllJobs):
     """The jobs that this process has enqueued in tests. The others belong to the real site."""
 
-    def __init__(self, store: JobStore) -> None:
-        super().__init__(store)
-        # The jobs that are due, the first one last.
+    def __init__(self, store: JobStore, *, ignores_rates: bool) -> None:
+        super().__init__(store, ignores_rates=ignores_rates)
+        # The jobs that may start, the first one last.
         self._due: list[StoredItem] = []
 
     def take(self) -> WorkItem | None:
         while True:
             if len(self._due) < REREAD_MAX:
-                due = [item for item in self.read() if not item.consumer and item.due <= time.time()]
-                self._due = sorted(due, reverse=True)
+                self._due = self._choose()[::-1]
             if not self._due:
                 return None
-            if item := take_exactly(self.queue, self._due.pop()):
+            stored = self._due.pop()
+            if item := take_exactly(self.queue, stored, self.store.keys.is_not_paused(task_of(stored.value))):
                 return item
 
     def count(self) -> int:
         return len(self.read())
 
-    def read(self) -> list[StoredItem]:
-        keys = [key for key in _tested_items.copy() if key.startswith(self.store.keys.items)]
+    def _choose(self) -> list[StoredItem]:
+        """Ask a scheduler that knows only these jobs and the pauses."""
+        backlog = Backlog(self.store.keys)
+        backlog.add([*self._read_entries(), *self.store.client.kv.range(self.store.keys.pauses)])
+        request = new_request("", len(backlog.items), sys.maxsize, 0, Profile(), isolates=False)
+        return [each.item for each in backlog.choose(request, {})[0] if not each.item.consumer]
+
+    def _read_entries(self) -> list[Entry]:
+        keys = [key for key in _tested_items.copy() if key.startswith(self.store.keys.item_prefixes)]
         entries = {key: self.store.client.kv.entry(key) for key in keys}
         _tested_items.difference_update(key for key, entry in entries.items() if entry is None)
-        return [StoredItem.of(entry) for entry in entries.values() if entry is not None]
+        return [entry for entry in entries.values() if entry is not None]
 
 
-def jobs_to_drain(store: JobStore) -> AllJobs:
+def jobs_to_drain(store: JobStore, *, ignores_rates: bool) -> AllJobs:
     """Return the jobs of a store that a drain may run."""
     is_real = simulated.current.process is None and origin_of(context_of(store.client).core) is not None
-    return TestedJobs(store) if is_real and _is_testing() else AllJobs(store)
+    kind = TestedJobs if is_real and _is_testing() else AllJobs
+    return kind(store, ignores_rates=ignores_rates)
 
 
 def _is_testing() -> bool:
@@ -93,9 +108,9 @@ def _is_pytest_running() -> bool:
     return "pytest" in sys.modules and ("PYTEST_VERSION" in os.environ or "PYTEST_CURRENT_TEST" in os.environ)
 
 
-def _remember_if_tested(key: bytes) -> None:
+def _remember_if_tested(keys: Sequence[bytes]) -> None:
     if _is_testing():
-        _tested_items.add(key)
+        _tested_items.update(keys)
 
 
 # A test may clear the environment.

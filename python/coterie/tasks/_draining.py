@@ -15,11 +15,12 @@ from typing import Any
 
 from coterie._base import simulated
 from coterie._base.system import signals
-from coterie._cluster.recipes.queues.backlog import StoredItem
-from coterie.exceptions import TaskError
+from coterie._cluster.connect.interface_sync import WorkQueue
+from coterie._cluster.recipes.queues.backlog import StoredItem, task_of
+from coterie.exceptions import CoterieError, TaskError
 from coterie.tasks import _framework as framework
+from coterie.tasks._counts import log_jobs_left, paused_tasks
 from coterie.tasks._drained_jobs import REREAD_MAX, AllJobs, jobs_to_drain
-from coterie.tasks._parking import without_paused
 from coterie.tasks._running import Outcome, Scope, exceeded, postponement, run, within_limit
 from coterie.tasks._settling import Settler, Try
 from coterie.tasks._store import Call, JobStore
@@ -71,15 +72,16 @@ class Drain:
             self._stopped.set()
 
     def _run_all(self, kind: type[LocalScope], run_coroutine: framework.LoopRunner) -> None:
-        new_scope = functools.partial(kind, run_coroutine, contextvars.copy_context())
-        sources = [*map(jobs_to_drain, self._stores)]
-        limits_rates = not self._skips_delays
-        settlers = {
-            store: Settler(store, self._stopped, skips_delays=True, limits_rates=limits_rates)
-            for store in self._stores
-        }
-        for settler in settlers.values() if limits_rates else ():
-            settler.admission.release_due()
+        with contextlib.ExitStack() as queues:
+            sources = [jobs_to_drain(store, ignores_rates=self._skips_delays) for store in self._stores]
+            for source in sources:
+                queues.callback(_close, source.queue)
+            self._run_from(sources, functools.partial(kind, run_coroutine, contextvars.copy_context()))
+            for store in () if self._skips_delays else self._stores:
+                log_jobs_left(store)
+
+    def _run_from(self, sources: Sequence[AllJobs], new_scope: Callable[[], LocalScope]) -> None:
+        settlers = {it.store: Settler(it.store, it.queue, self._stopped, skips_delays=True) for it in sources}
         tries_left = _TRIES_MAX + sum(source.count() * source.store.tries for source in sources)
         with new_scope() as scope:
             for store in self._stores:
@@ -109,11 +111,15 @@ class Drain:
     def _end_next_delay(self, sources: Sequence[AllJobs]) -> bool:
         """Make the job with the earliest time due, and return whether there was one."""
         if len(self._delayed) < REREAD_MAX:
+            paused = {source: paused_tasks(source.store) for source in sources}
             self._delayed = [
                 (item, source.store)
                 for source in sources
-                for item in without_paused(source.store, source.read())
-                if item.due and not item.consumer and item.name.decode() not in self._stuck
+                for item in source.read()
+                if item.due
+                and not item.consumer
+                and item.name.decode() not in self._stuck
+                and task_of(item.value) not in paused[source]
             ]
             self._delayed.sort(key=lambda each: -each[0].due)
         if not self._delayed:
@@ -187,6 +193,11 @@ class _FrameworkScope(LocalScope):
 
     def call_plain(self, function: Callable[[], Any]) -> Any:
         return self.wait(framework.to_async(function)())
+
+
+def _close(queue: WorkQueue) -> None:
+    with contextlib.suppress(CoterieError):  # the consumer's lease ends by itself
+        queue.close()
 
 
 @functools.cache

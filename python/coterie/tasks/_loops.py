@@ -17,7 +17,7 @@ from coterie._cluster.client.keyvalue_async import KeyValue
 from coterie._cluster.client.tasks import adapt_core
 from coterie._cluster.connect.following_cores import _FollowingCore
 from coterie._cluster.connect.hosted_sync import _HostedCore
-from coterie._cluster.recipes.caches.results import size_of
+from coterie._cluster.recipes.queues.backlog import StoredItem
 from coterie._cluster.recipes.queues.producers_async import Producer, check_usable
 from coterie._cluster.recipes.queues.tested import note_enqueued
 from coterie.exceptions import StoppedError
@@ -42,15 +42,34 @@ async def put(store: JobStore, value: bytes, options: dict[str, Any]) -> str:
     if store.forward is not None:  # this process has no client, only a blocking pipe to its worker
         return await in_thread(functools.partial(store.put, value, options))
 
-    async def add(context: Context) -> bytes:
-        check_usable(context)
-        await requests.reserve(context, store, store.space, 2 * size_of(store.home, value))
-        siblings: Any = store.producer().siblings  # waking them never blocks
-        return await Producer(context, store.keys, siblings).put(value, **options)
+    async def request(context: Context) -> bytes:
+        producer = await _producer_for(context, store, [value])
+        return await producer.put(value, **options, prefix=store.keys.prefix_for(value))
 
-    name = await _call(store, add)
-    note_enqueued(store.keys.items + name)
-    return name.decode()
+    key = await _call(store, request)
+    note_enqueued(key)
+    return key.rpartition(b"/")[2].decode()
+
+
+async def add(store: JobStore, *items: StoredItem) -> None:
+    """Do as `JobStore.add` does."""
+    if store.forward is not None:
+        await in_thread(functools.partial(store.add, *items))
+        return
+
+    async def request(context: Context) -> None:
+        producer = await _producer_for(context, store, [item.value for item in items])
+        await producer.add([], store.keys.addition(*items))
+
+    await _call(store, request)
+    note_enqueued(*[item.key for item in items])
+
+
+async def _producer_for(context: Context, store: JobStore, values: list[bytes]) -> Producer:
+    check_usable(context)
+    await requests.reserve(context, store, store.space, store.size_of_jobs(values))
+    siblings: Any = store.producer().siblings  # waking them never blocks
+    return Producer(context, store.keys, siblings)
 
 
 async def wait_for_result(store: JobStore, job: str, limit: float | None) -> object:

@@ -21,7 +21,7 @@ from coterie._base.prometheus import (
 )
 from coterie._cluster.client.arguments import address as checked_address, refused
 from coterie._cluster.client.contexts_sync import context_of
-from coterie._cluster.recipes.queues.survey import QueueSurvey
+from coterie._cluster.recipes.queues.survey import QueueSurvey, TaskCounts, oldest_due_age
 from coterie.exceptions import CoterieError
 from coterie.tasks._events import TryEnd
 from coterie.tasks._settling import Settler
@@ -29,7 +29,7 @@ from coterie.tasks._store import JobStore
 
 # Seconds to wait for the cluster. Prometheus gives a scrape ten seconds by default.
 _TIMEOUT = 1.0
-# The search for the oldest due job ends after this many seconds. Its result is reused for `_REST` times as long as it
+# In a store without an index, counting the jobs ends after this many seconds. Its result is reused for `_REST` times as long as it
 # took, so that a worker spends little of its time on it, however large the backlog is.
 _SEARCH_MAX = 2.0
 _REST = 50
@@ -55,8 +55,8 @@ class QueueMetrics:
         self._durations = collections.defaultdict[str, _Durations](_Durations)
         # Prometheus sees no increase in the first sample of a series, so an alert would miss the first failure.
         self._tries.update({(task, outcome): 0 for task in store.tasks for outcome in ("done", "failed")})
-        # The age of the oldest due job, and the time until which it is reused.
-        self._age: tuple[float | None, float] = None, 0.0
+        # The counts of the tasks, and the time until which they are reused.
+        self._counts: tuple[dict[str, TaskCounts] | None, float] = None, 0.0
         settler.listeners.append(self._count)
 
     def read(self) -> Iterator[Metric]:
@@ -89,15 +89,17 @@ class QueueMetrics:
         )
         with contextlib.suppress(CoterieError):
             text = "Jobs that wait or run, on all workers."
-            yield new_gauge(
-                "coterie_tasks_queued", text, self._count_keys(self._store.keys.items), queue=queue
-            )
+            queued = sum(map(self._count_keys, self._store.keys.item_prefixes))
+            yield new_gauge("coterie_tasks_queued", text, queued, queue=queue)
             text = "Jobs that have failed for good."
             yield new_gauge(
                 "coterie_tasks_failed", text, self._count_keys(self._store.keys.failed), queue=queue
             )
             text = "How long the oldest due job has waited; 0 if none is due."
-            yield new_gauge("coterie_tasks_oldest_due_seconds", text, self._oldest_due_age(), queue=queue)
+            counts = self._count_tasks()
+            yield new_gauge("coterie_tasks_oldest_due_seconds", text, oldest_due_age(counts), queue=queue)
+            for task, each in (counts or {}).items():
+                yield from _metrics_of_task(each, queue=queue, task=task)
 
     def why_unreachable(self) -> str:
         """Return why the queue's cluster does not answer; an empty string if it does."""
@@ -107,12 +109,13 @@ class QueueMetrics:
             return str(error)
         return ""
 
-    def _oldest_due_age(self) -> float | None:
-        if (began := time.monotonic()) >= self._age[1]:
+    def _count_tasks(self) -> dict[str, TaskCounts] | None:
+        if (began := time.monotonic()) >= self._counts[1]:
             survey = QueueSurvey(context_of(self._store.client).core, self._store.keys, _TIMEOUT)
-            age = survey.oldest_due_age(_SEARCH_MAX)
-            self._age = age, began + _REST * min(time.monotonic() - began, _SEARCH_MAX)
-        return self._age[0]
+            counts = survey.count_tasks(_SEARCH_MAX)
+            rest = _REST * min(time.monotonic() - began, _SEARCH_MAX) if survey.reads > 1 else 0
+            self._counts = counts, began + rest
+        return self._counts[0]
 
     def _count_keys(self, prefix: bytes) -> int:
         return self._store.client.kv.count(prefix, timeout=_TIMEOUT)
@@ -125,6 +128,17 @@ class QueueMetrics:
                 durations = self._durations[end.task]
                 durations.counts[bisect.bisect_left(_BOUNDS, end.seconds)] += 1
                 durations.total += end.seconds
+
+
+def _metrics_of_task(counts: TaskCounts, **labels: str) -> Iterator[Metric]:
+    for state in ("waiting", "running", "failed"):
+        text = "A task's jobs, on all workers."
+        yield new_gauge("coterie_tasks_jobs", text, getattr(counts, state), **labels, state=state)
+    for reason, count in counts.waits_for.items():
+        text = "A task's jobs that wait for more than a free slot."
+        yield new_gauge("coterie_tasks_held_back", text, count, **labels, reason=reason)
+    text = "How long a task's oldest due job has waited; 0 if none is due."
+    yield new_gauge("coterie_tasks_task_oldest_due_seconds", text, counts.oldest_due_seconds, **labels)
 
 
 def serve_metrics(address: str, queues: Sequence[QueueMetrics], why_not_ready: Callable[[], str]) -> Server:

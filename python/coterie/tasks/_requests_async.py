@@ -34,12 +34,19 @@ async def wait_for_result(context: Context, store: JobStore, job: str, limit: fl
         state = await read_job(context, store, job)
         if state.item is None or state.status == "failed":
             return result_of(job, state)
-        if (left := end - time.monotonic()) <= 0:
+        if time.monotonic() >= end:
             raise TimeoutError(f"the job {job} is still {state.status} after {limit:g} seconds")
         changes = context.core.watch(state.item.key, False, state.revision + 1, False)
         async with Watch(changes) as watch:
             with contextlib.suppress(CompactedError):
-                await watch.next_batch(None if limit is None else left)
+                await _await_deletion(watch, end)
+
+
+async def _await_deletion(watch: Watch, end: float) -> None:
+    while (left := end - time.monotonic()) > 0:
+        events = await watch.next_batch(None if left == inf else left)
+        if not events or any(event.kind == "delete" for event in events):
+            return
 
 
 async def read_job(context: Context, store: JobStore, job: str) -> JobState:
@@ -59,10 +66,11 @@ async def _read_once(context: Context, store: JobStore, job: str) -> JobState:
     revision = results.revision
     if results and results[0].key == key.encode():
         return JobState("done", revision, result=results[0].value)
-    if live := await kv.entry(store.key("live/item", job), revision=revision):
-        item = StoredItem.of(live)
-        is_running = item.consumer and await kv.entry(store.keys.consumer(item.consumer))
-        return JobState("running" if is_running else "waiting", revision, item)
+    for prefix in store.keys.item_prefixes:
+        if live := await kv.entry(prefix + job.encode(), revision=revision):
+            item = StoredItem.of(live)
+            is_running = item.consumer and await kv.entry(store.keys.consumer(item.consumer))
+            return JobState("running" if is_running else "waiting", revision, item)
     if dropped := await kv.entry(store.key("dropped", job), revision=revision):
         return JobState("done", revision, dropped=dropped.value.decode())
     if failed := await kv.entry(store.key("failed", job), revision=revision):

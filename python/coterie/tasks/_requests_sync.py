@@ -35,11 +35,18 @@ def wait_for_result(context: Context, store: JobStore, job: str, limit: float | 
         state = read_job(context, store, job)
         if state.item is None or state.status == "failed":
             return result_of(job, state)
-        if (left := end - time.monotonic()) <= 0:
+        if time.monotonic() >= end:
             raise TimeoutError(f"the job {job} is still {state.status} after {limit:g} seconds")
         changes = context.core.watch(state.item.key, False, state.revision + 1, False)
         with Watch(changes) as watch, contextlib.suppress(CompactedError):
-            watch.next_batch(None if limit is None else left)
+            _await_deletion(watch, end)
+
+
+def _await_deletion(watch: Watch, end: float) -> None:
+    while (left := end - time.monotonic()) > 0:
+        events = watch.next_batch(None if left == inf else left)
+        if not events or any(event.kind == "delete" for event in events):
+            return
 
 
 def read_job(context: Context, store: JobStore, job: str) -> JobState:
@@ -59,10 +66,11 @@ def _read_once(context: Context, store: JobStore, job: str) -> JobState:
     revision = results.revision
     if results and results[0].key == key.encode():
         return JobState("done", revision, result=results[0].value)
-    if live := kv.entry(store.key("live/item", job), revision=revision):
-        item = StoredItem.of(live)
-        is_running = item.consumer and kv.entry(store.keys.consumer(item.consumer))
-        return JobState("running" if is_running else "waiting", revision, item)
+    for prefix in store.keys.item_prefixes:
+        if live := kv.entry(prefix + job.encode(), revision=revision):
+            item = StoredItem.of(live)
+            is_running = item.consumer and kv.entry(store.keys.consumer(item.consumer))
+            return JobState("running" if is_running else "waiting", revision, item)
     if dropped := kv.entry(store.key("dropped", job), revision=revision):
         return JobState("done", revision, dropped=dropped.value.decode())
     if failed := kv.entry(store.key("failed", job), revision=revision):

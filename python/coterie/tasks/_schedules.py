@@ -156,7 +156,7 @@ class Scheduler:
 
 def is_too_late(store: JobStore, item: StoredItem) -> bool:
     """Return whether a job that has never started is a periodic one, and has exceeded its task's `max_lateness`."""
-    if item.due or len(item.name) <= _UNGROUPED_NAME:  # most jobs need no decoding
+    if item.due not in (0, PARKED) or len(item.name) <= _UNGROUPED_NAME:  # most jobs need no decoding
         return False
     try:
         task = store.tasks[decoded(item.value)["task"]]

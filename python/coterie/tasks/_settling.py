@@ -12,15 +12,25 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
+from math import inf
 from typing import Any
 
 from coterie._cluster.client.cores import OUTAGES, STEPS_MAX, Step
-from coterie._cluster.connect.interface_sync import WorkItem
-from coterie._cluster.recipes.queues.backlog import REQUEST_MAX, Return, StoredItem
+from coterie._cluster.connect.interface_sync import WorkItem, WorkQueue
+from coterie._cluster.recipes.caches.results import size_of
+from coterie._cluster.recipes.queues.backlog import (
+    REQUEST_MAX,
+    Return,
+    StoredItem,
+    due_after,
+    refused_ticket,
+    task_of,
+    unchanged,
+)
 from coterie._cluster.recipes.queues.items import count_as_try, stored_item_of
-from coterie._cluster.recipes.queues.workers import finish_together
+from coterie._cluster.recipes.queues.queues_sync import consumer_of
+from coterie._cluster.recipes.queues.workers import BATCH_MAX, BatchTaker, Result
 from coterie.exceptions import CompactedError, LockLostError, RequestError, StoppedError
-from coterie.tasks._admission import Admission
 from coterie.tasks._events import (
     Listener,
     TryEnd,
@@ -31,8 +41,7 @@ from coterie.tasks._events import (
     report_to_sentry,
 )
 from coterie.tasks._exceptions import rebuild_exception
-from coterie.tasks._parking import task_of
-from coterie.tasks._running import LOST_WORKER, Outcome, outcome_of
+from coterie.tasks._running import LOST_WORKER, Outcome
 from coterie.tasks._schedules import is_too_late
 from coterie.tasks._store import Attempt, JobStore
 from coterie.tasks._values import to_json
@@ -49,9 +58,11 @@ _WAIT_MAX = 30.0
 _SPACING = 0.01
 # Seconds between two log records about jobs that cannot start for the same reason.
 _LOG_INTERVAL = 60.0
-# The end of a job has at most four steps: its result, its history, and the deletion of two keys.
-_BATCH_JOBS_MAX = STEPS_MAX // 4
+# The most starts of tries, and the most bytes of their ends, that one request stores.
+_STARTS_MAX = STEPS_MAX // 4
 _BATCH_BYTES_MAX = REQUEST_MAX // 2
+# An upper estimate of the bytes that the end of a job needs besides its values.
+_END_OVERHEAD = 512
 
 
 class Try:
@@ -90,25 +101,23 @@ class Try:
 
 #: A try, and how it has ended.
 Ending = tuple[Try, Outcome]
+#: Removes jobs with their results, and returns for each whether it is removed.
+Finisher = Callable[[Sequence[Result]], Sequence[bool]]
 
 
 class Settler:
     """Begins and ends the tries of one queue. With `skips_delays`, a failed job is due again at once."""
 
     def __init__(
-        self,
-        store: JobStore,
-        aborted: threading.Event,
-        *,
-        skips_delays: bool = False,
-        limits_rates: bool = True,
+        self, store: JobStore, queue: WorkQueue, aborted: threading.Event, *, skips_delays: bool = False
     ) -> None:
         self._store = store
         self._aborted = aborted
         self._skips_delays = skips_delays
         self._worker = f"{socket.gethostname()}:{os.getpid()}"
-        self.queue = store.worker_queue()
-        self.admission = Admission(store, self.queue, self._wait_for_refusal, limits_rates=limits_rates)
+        self.queue = queue
+        self.taker = BatchTaker(queue)
+        consumer_of(queue).on_obstacles = self._log_obstacles
         self.listeners: list[Listener] = [report_to_sentry, log_end]
         #: The tries that have begun and not ended, by job. The lock also guards their lists of items.
         self.running: dict[str, Try] = {}
@@ -116,10 +125,12 @@ class Settler:
         # For each reason why jobs cannot start: when it first occurred, and when it was last logged.
         self._obstacles: dict[str, tuple[float, float]] = {}
         self._last_return = 0.0
+        # For each task and each of the scheduler's reasons, when it was last logged.
+        self._logged: dict[tuple[str, str], float] = {}
 
     def run(self, item: WorkItem, runner: Callable[[Try], Outcome]) -> None:
         """Run one try of a job, and finish its item or give it back."""
-        if not self.admission.admit([item]) or (current := self.begin(item)) is None:
+        if (current := self.begin(item)) is None:
             return
         try:
             outcome = runner(current)
@@ -158,10 +169,10 @@ class Settler:
         """Add running tries to the histories of their jobs."""
         if not self._store.keeps_history:
             return
-        for at in range(0, len(tries), _BATCH_JOBS_MAX):
-            batch = tries[at : at + _BATCH_JOBS_MAX]
+        for at in range(0, len(tries), _STARTS_MAX):
+            batch = tries[at : at + _STARTS_MAX]
             try:
-                self._store.commit([], [self._history_step(each, is_last=False) for each in batch])
+                self._store.commit([], [*map(self._history_step, batch)])
             except (RequestError, *OUTAGES):
                 for each in batch:
                     self._keep_history(each)
@@ -175,12 +186,14 @@ class Settler:
 
     # Ending
 
-    def end(self, endings: Sequence[Ending]) -> None:
-        """Emit the events of tries, and store their ends. Those of successful jobs share a transaction."""
+    def end(self, endings: Sequence[Ending], finish: Finisher | None = None) -> None:
+        """Emit the events of tries, and store their ends. Those of successful jobs share a call of `finish`."""
         try:
             for current, outcome in endings:
                 self._announce(current, outcome)
-            finished = self._finish_together([each for each in endings if each[1].result])
+            finished = self._finish_together(
+                [each for each in endings if each[1].result], finish or self._finish_only
+            )
             for current, outcome in endings:
                 if current in finished:
                     self._end_items(current, None)
@@ -194,7 +207,7 @@ class Settler:
     def note_exhausted(self, item: StoredItem) -> None:
         """Emit the event of a job that the queue has failed, because its last try was lost with its worker."""
         if item.consumer and (job := item.name.decode()) not in self.running:
-            self.emit(job, task_of(item.value), item.tries, LOST_WORKER, None)
+            self.emit(job, task_of(item.value) or "job", item.tries, LOST_WORKER, None)
 
     def emit(self, job: str, task: str, number: int, outcome: Outcome, seconds: float | None) -> TryEnd:
         """Tell the listeners of the end of a try."""
@@ -209,7 +222,7 @@ class Settler:
         attempt = current.attempt
         now = time.time()
         current.record |= {"finished": now, "error": outcome.error, "trace": outcome.trace}
-        task = current.task or task_of(attempt.value)
+        task = current.task or task_of(attempt.value) or "job"
         if outcome == LOST_WORKER:  # the try that has ended is the previous one
             end = self.emit(attempt.job, task, attempt.number - 1, outcome, None)
         else:
@@ -256,18 +269,30 @@ class Settler:
         while (item := self._next_item(current)) is not None:
             item.__exit__(type(error), error, error.__traceback__)
 
-    def _finish_together(self, endings: Sequence[Ending]) -> set[Try]:
-        """Store results and remove their jobs in few transactions. Return the tries for which that has worked."""
+    def _finish_together(self, endings: Sequence[Ending], finish: Finisher) -> set[Try]:
+        """Store results and remove their jobs with few requests. Return the tries for which that has worked."""
         finished: set[Try] = set()
         for batch in _split_into_batches(endings):
             # `_finish` deals with whatever goes wrong: a full store, an outage, or a lost item.
             with contextlib.suppress(RequestError, *OUTAGES):
-                steps = [self._store.step_to_keep("result", it.attempt.job, end.result) for it, end in batch]
-                if self._store.keeps_history:
-                    steps += [self._history_step(current, is_last=True) for current, _ in batch]
-                if finish_together(self.queue, [current.items[0] for current, _ in batch], steps):
-                    finished.update(current for current, _ in batch)
+                values = [self._values_to_keep(*each) for each in batch]
+                self._store.make_room(sum(size_of(key, value) for each in values for key, value, _ in each))
+                removed = finish([(it.items[0], kept) for (it, _), kept in zip(batch, values, strict=True)])
+                finished.update(it for (it, _), is_removed in zip(batch, removed, strict=True) if is_removed)
         return finished
+
+    def _values_to_keep(self, current: Try, outcome: Outcome) -> list[tuple[str, bytes, float]]:
+        store = self._store
+        job = current.attempt.job
+        values = [(store.key("result", job), outcome.result, store.result_ttl)]
+        if store.keeps_history:
+            values.append(
+                (store.key("history", job), _encode_history(current, is_last=True), store.result_ttl)
+            )
+        return values
+
+    def _finish_only(self, results: Sequence[Result]) -> Sequence[bool]:
+        return self.taker.exchange(results, 0)[0]
 
     def _store_end(self, current: Try, outcome: Outcome, item: WorkItem) -> None:
         if outcome.kind == "done":
@@ -275,7 +300,7 @@ class Settler:
         elif outcome.kind == "postponed":
             item.postpone(outcome.delay)
         elif outcome.kind in ("unknown", "not started"):
-            item.postpone(self._wait_for_obstacle(outcome, self._store.public_id(current.attempt.job)))
+            self._refuse(item, current, outcome)
         else:
             if current.tries:
                 self._keep_history(current)
@@ -332,8 +357,40 @@ class Settler:
             self._store.keep("canceled", stored_item_of(item).name.decode(), b"")
         item.done()
 
-    def _wait_for_refusal(self, error: RequestError) -> float:
-        return self._wait_for_obstacle(outcome_of("not started", error), "")
+    def needs_turn(self, value: bytes) -> bool:
+        """Return whether the job in the value of an item has a rate limit."""
+        task = self._store.tasks.get(task_of(value))
+        return task is not None and task.rate is not None
+
+    def _refuse(self, item: WorkItem, current: Try, outcome: Outcome) -> None:
+        """Give back a job that cannot start here. Its ticket keeps its age, and shows the reason."""
+        stored = stored_item_of(item)
+        due = due_after(self._wait_for_obstacle(outcome, self._store.public_id(current.attempt.job)))
+        key = self._store.keys.tickets + stored.name
+        with contextlib.suppress(RequestError, *OUTAGES):  # the log has the reason too
+            ticket = refused_ticket(self._store.client.kv.get(key, b""), due, outcome.reason)
+            self._store.commit([unchanged(stored)], [("put", key, ticket)])
+        item._end(Return(stored.untried()._replace(due=due)))  # noqa: SLF001 - the time must be the ticket's
+
+    def _log_obstacles(self, obstacles: dict[str, str]) -> None:
+        """Log those of the scheduler's reasons for holding jobs back that need an operator."""
+        now = time.monotonic()
+        for task, obstacle in obstacles.items():
+            if now < self._logged.get((task, obstacle), -inf) + _LOG_INTERVAL:
+                continue
+            self._logged[task, obstacle] = now
+            if obstacle == "no worker":
+                _log.warning("jobs wait for another worker, because no registered task is named %r", task)
+            elif obstacle == "full store":
+                _log.error("jobs wait, because the store is too full to count the running jobs of %r", task)
+            elif obstacle == "rate key":
+                rule = self._store.rate_rule(task)
+                _log.error(
+                    "jobs of %r wait, because the store is full or this worker may not write %s: "
+                    "grant it with `coterie roles grant NAME --read PREFIX --write PREFIX`",
+                    task,
+                    "the key of their rate limit" if rule is None else repr(rule[0]),
+                )
 
     def _wait_for_obstacle(self, outcome: Outcome, job: str) -> float:
         """Log why a job cannot start, and return its delay."""
@@ -372,9 +429,9 @@ class Settler:
             tries = json.loads(history or "{}").get("tries", [])
         return [*tries, *[{}] * number][: number - 1]
 
-    def _history_step(self, current: Try, *, is_last: bool) -> Step:
+    def _history_step(self, current: Try) -> Step:
         return self._store.step_to_keep(
-            "history", current.attempt.job, _encode_history(current, is_last=is_last)
+            "history", current.attempt.job, _encode_history(current, is_last=False)
         )
 
     def _keep_history(self, current: Try, *, is_last: bool = False) -> None:
@@ -410,8 +467,8 @@ def _split_into_batches(endings: Sequence[Ending]) -> Iterator[list[Ending]]:
     batch: list[Ending] = []
     size = 0
     for current, outcome in endings:
-        own_size = len(current.attempt.value) + len(outcome.result)
-        if batch and (len(batch) == _BATCH_JOBS_MAX or size + own_size > _BATCH_BYTES_MAX):
+        own_size = len(current.attempt.value) + len(outcome.result) + _END_OVERHEAD
+        if batch and (len(batch) == BATCH_MAX or size + own_size > _BATCH_BYTES_MAX):
             yield batch
             batch = []
             size = 0

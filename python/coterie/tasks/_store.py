@@ -6,7 +6,7 @@ A job is an item of a work queue. These keys lie beside the queue's own, and end
 - ``history/``: the call and its tries, if the store keeps them. Like the keys above, it expires and has a budget.
 - ``trace/``: the last try of a failed job. It is deleted with the failure.
 
-`_parking` describes the keys of paused and rate-limited tasks.
+`store/scheduler/keys.rs` describes the keys of lines, pauses and workers.
 """
 
 from __future__ import annotations
@@ -19,7 +19,9 @@ from collections.abc import Callable, Sequence
 from math import inf
 from pathlib import Path
 from typing import Any, NamedTuple
+from urllib.parse import quote
 
+from coterie import _coterie
 from coterie._base import simulated
 from coterie._base.former import keep_pickled_paths
 from coterie._cluster.client.contexts_sync import context_of
@@ -32,11 +34,14 @@ from coterie._cluster.connect.following import connect_following, test_client
 from coterie._cluster.connect.interface_sync import Client, WorkQueue
 from coterie._cluster.recipes.caches.results import DEFAULT_RESERVE, Budget, size_of
 from coterie._cluster.recipes.followers_sync import delete_each
-from coterie._cluster.recipes.queues.backlog import Layout, StoredItem, unchanged
+from coterie._cluster.recipes.queues.backlog import Layout, StoredItem, line_of, unchanged
 from coterie._cluster.recipes.queues.producers_sync import Producer
 from coterie._cluster.recipes.queues.queues_sync import producer_of
+from coterie._cluster.recipes.queues.scheduling import Profile, RateRule
 from coterie._cluster.recipes.queues.tested import note_enqueued
-from coterie.exceptions import ConfigError, QuotaError, StoppedError
+from coterie._cluster.recipes.queues.workers import open_with_profile
+from coterie._cluster.recipes.rates import Rate
+from coterie.exceptions import ConfigError, CoterieError, QuotaError, StoppedError
 from coterie.tasks import _requests_sync as requests
 from coterie.tasks._states import JobState
 from coterie.tasks._values import encode_job
@@ -50,6 +55,7 @@ worker_client: list[Client] = []
 _producers = weakref.WeakKeyDictionary["JobStore", tuple[Client, Producer]]()
 
 DEFAULT_BUDGET = "256 MiB"
+DEFAULT_RESULT_TTL = 600.0
 _DEFAULT_TRIES: int = inspect.signature(Client.queue).parameters["tries"].default
 _EXPIRING = "result", "dropped", "canceled", "history"
 # How many keys an eviction reads at once.
@@ -84,6 +90,10 @@ class TaskSpec:
     retry_delays: tuple[float, ...] = ()
     #: At most this many jobs start in this many seconds.
     rate: tuple[int, float] | None = None
+    #: The name of the rate limit, if the task shares it.
+    rate_name: str | None = None
+    #: At most this many jobs run at a time.
+    concurrency: int | None = None
     #: Seconds after the start of its period, from which on a periodic job no longer starts.
     max_lateness = inf
     #: Returns the start and the end of the period of a cron expression that contains a given time.
@@ -103,11 +113,11 @@ class TaskSpec:
         self.every = every
         self._signature = inspect.signature(function, follow_wrapped=False)
 
-    def encoded(self, args: Sequence[object], kwargs: dict[str, object]) -> bytes:
+    def encoded(self, args: Sequence[object], kwargs: dict[str, object], line: str | None = None) -> bytes:
         """Return the value of the queue item for a job with these arguments."""
         try:
             self._bind(args, kwargs)
-            return encode_job(self.name, args, kwargs)
+            return encode_job(self.name, args, kwargs, line)
         except (TypeError, ValueError) as error:
             raise TypeError(
                 f"the task {self.name!r} cannot be enqueued with these arguments: {error}"
@@ -230,10 +240,24 @@ class JobStore:
         """What this process knows of the free space."""
         return self._spaces.get()
 
-    def worker_queue(self) -> WorkQueue:
-        """Return the queue with enough tries for every task. The worker applies each task's own number."""
+    def worker_queue(self, *, takes_all: bool = False, ignores_rates: bool = False) -> WorkQueue:
+        """Open the queue for a new worker, which must close it. With `takes_all`, it gets the jobs of unknown tasks too.
+
+        The queue has enough tries for every task. The worker applies each task's own number.
+        """
         settings: dict[str, Any] = {**self._settings, "tries": self._most_tries()}
-        return self.client.queue(self._name, **settings)
+        rules = [(it.name, it.concurrency, self.rate_rule(it.name)) for it in self.tasks.values()]
+        profile = Profile(_coterie.queue_profile(takes_all or self.imports_tasks, rules), ignores_rates)
+        return open_with_profile(self.client.queue(self._name, **settings), profile)
+
+    def rate_rule(self, name: str) -> RateRule | None:
+        """Return the rate limit that this process has for a task."""
+        if (task := self.tasks.get(name)) is None or task.rate is None:
+            return None
+        rate = Rate.in_seconds(*task.rate)
+        if task.rate_name is not None:
+            return rate.key_prefix(task.rate_name), rate.n, rate.per
+        return rate.key_prefix(f"tasks.{self._name}") + quote(task.name, safe=""), rate.n, rate.per
 
     def _most_tries(self) -> int:
         return max([self.tries, *(task.tries or 0 for task in self.tasks.values())])
@@ -275,23 +299,27 @@ class JobStore:
         """Add a job, and return its id."""
         if self.forward is not None:
             return str(self.forward("put", value, options))
-        name = self._producer_for(value).put(value, **options)
-        note_enqueued(self.keys.items + name)
-        return name.decode()
+        key = self._producer_for([value]).put(value, **options, prefix=self.keys.prefix_for(value))
+        note_enqueued(key)
+        return key.rpartition(b"/")[2].decode()
 
-    def add(self, item: StoredItem) -> None:
-        """Add a job whose item `Layout.new_item` has built."""
+    def add(self, *items: StoredItem) -> None:
+        """Add jobs whose items `Layout.new_item` has built, in one transaction."""
         if self.forward is not None:
-            self.forward("add", item)
+            self.forward("add", *items)
             return
-        self._producer_for(item.value).add([], self.keys.addition(item))
-        note_enqueued(item.key)
+        self._producer_for([item.value for item in items]).add([], self.keys.addition(*items))
+        note_enqueued(*[item.key for item in items])
 
-    def _producer_for(self, value: bytes) -> Producer:
+    def _producer_for(self, values: Sequence[bytes]) -> Producer:
         producer = self.producer()
         producer.check_usable()
-        self.reserve(2 * size_of(self.home, value))  # a worker writes the item again when it takes it
+        self.reserve(self.size_of_jobs(values))
         return producer
+
+    def size_of_jobs(self, values: Sequence[bytes]) -> int:
+        """Return the space that new jobs need. A worker writes each item again when it takes it."""
+        return 2 * (len(values) * size_of(self.home, b"") + sum(map(len, values)))
 
     def producer(self) -> Producer:
         """Return the part of the queue that adds items."""
@@ -313,7 +341,28 @@ class JobStore:
 
     def make_due(self, item: StoredItem) -> None:
         """End the delay of a waiting job, unless the job has changed."""
-        producer_of(self.queue).add([unchanged(item)], self.keys.addition(item._replace(due=0.0)))
+        steps = self.keys.addition(item._replace(due=0.0))
+        # The time in the ticket of a job in a line decides its order.
+        producer_of(self.queue).add([unchanged(item)], steps if line_of(item.value) is None else steps[:1])
+
+    def pause(self, task: str) -> None:
+        """Let no more jobs of a task start."""
+        self.client.kv.put(self.keys.pause(task), b"")
+
+    def resume(self, task: str) -> None:
+        """End the pause of a task."""
+        self.producer().add([], [("delete", self.keys.pause(task), False)])
+
+    def is_paused(self, task: str) -> bool:
+        """Return whether a task is paused."""
+        return self.keys.pause(task) in self.client.kv
+
+    def delete_parking_index(self) -> None:
+        """Delete the index in which workers of 0.10.0 list jobs that wait, if all of those jobs have ended."""
+        prefix = self.key("parked", "")
+        with contextlib.suppress(CoterieError):  # the next worker tries again
+            if self.client.kv.range(prefix, limit=1, keys_only=True):
+                self.commit([("version", "==", self.keys.items, True, 0)], [("delete", prefix, True)])
 
     def cancel(self, job: str) -> bool:
         """Remove a job if it is waiting, and return whether it is canceled."""
@@ -337,16 +386,17 @@ class JobStore:
     def keep(self, part: str, job: str, value: bytes) -> None:
         """Store a key for `result_ttl`, within the budget. Raise `RequestError` if there is no room for it."""
         key = self.key(part, job)
-        self._make_room(size_of(key, value))
+        self.make_room(size_of(key, value))
         self.client.kv.put(key, value, ttl=self.result_ttl)
 
     def step_to_keep(self, part: str, job: str, value: bytes) -> Step:
         """Do as `keep` does, but return the write as the step of a transaction."""
         key = self.key(part, job)
-        self._make_room(size_of(key, value))
+        self.make_room(size_of(key, value))
         return "put", key, value, self.result_ttl
 
-    def _make_room(self, size: int) -> None:
+    def make_room(self, size: int) -> None:
+        """Count expiring bytes that are about to be written. Raise `QuotaError` if there is no room for them."""
         self.reserve(size)
         space = self.space
         if size > space.limit:

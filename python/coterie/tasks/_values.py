@@ -32,12 +32,16 @@ _JOB_TYPES = str, list, dict
 _ENCODER = json.JSONEncoder(ensure_ascii=False)
 
 
-def encode_job(task: str, args: Sequence[object], kwargs: dict[str, object]) -> bytes:
+def encode_job(
+    task: str, args: Sequence[object], kwargs: dict[str, object], line: str | None = None
+) -> bytes:
     """Return the value of a job's queue item. Raise `TypeError` or `ValueError` for an argument that cannot be stored."""
-    job, has_tags = tagged_json({"task": task, "args": [*args], "kwargs": kwargs, "format": _FORMAT}, _tag)
+    head = {"task": task} if line is None else {"task": task, "line": line}
+    job, has_tags = tagged_json({**head, "args": [*args], "kwargs": kwargs, "format": _FORMAT}, _tag)
     if not has_tags:
         return job
-    rest = job[job.index(b', "args": ') :]  # the name cannot contain this, because its quotes are escaped
+    # The name cannot contain these, because its quotes are escaped.
+    rest = job[job.index(b', "args": ' if line is None else b', "line": ') :]
     return b'%b"task": %b%b' % (_TAGGED_JOB, to_json(task + _TAGGED_TASK), rest)
 
 

@@ -21,6 +21,7 @@ from coterie._cluster.connect.following_cores import ClusterReplacedError
 from coterie._cluster.recipes.queues.queues_sync import consumer_of
 from coterie._pool import cpus
 from coterie.exceptions import ConfigError, CoterieError, StoppedError, TaskError
+from coterie.tasks._counts import log_jobs_left
 from coterie.tasks._dispatching import Dispatcher, Supervision
 from coterie.tasks._plans import Plan
 from coterie.tasks._processes import JobProcess
@@ -64,8 +65,8 @@ class _Source:
         self.store = store
         self.plan = plan
         self.scheduler = Scheduler(store)
-        self.settler = Settler(store, aborted)
-        self.queue = self.settler.queue
+        self.queue = store.worker_queue()
+        self.settler = Settler(store, self.queue, aborted)
         consumer_of(self.queue).on_exhausted = self.settler.note_exhausted
         #: Why the latest process has not started; empty if it has.
         self.problem = "no process has started yet"
@@ -147,7 +148,7 @@ class Worker:
         return Dispatcher(source.settler, self._slots, self._options.max_jobs, supervision)
 
     def run(self) -> None:
-        """Run jobs until Ctrl-C, or in a burst until none is due."""
+        """Run jobs until Ctrl-C, or in a burst until none can start."""
         with self._serving_metrics():
             self._run_threads()
 
@@ -187,8 +188,12 @@ class Worker:
                             future.add_done_callback(self._note_end)
                     for source in self._sources:
                         self._announce(source.store)
+                        source.store.delete_parking_index()
                     while len(self._ends) < len(futures) and not (any(self._ends) or self._errors):
                         self._sleep(INTERVAL if self._options.burst else self._make_jobs_due())
+                    # Before the queues are closed, because the reasons depend on this worker's tasks and limits.
+                    for source in self._sources if self._options.burst and not any(self._ends) else ():
+                        log_jobs_left(source.store)
                 self._stop()
                 _log.info("stopping when the running jobs have ended")
                 while len(self._ends) < len(futures):
@@ -235,10 +240,8 @@ class Worker:
             self._wakeups.get(timeout=min(seconds, signals.WAIT_MAX))
 
     def _make_jobs_due(self) -> float:
-        """Enqueue periodic jobs and release parked ones. Return the seconds until the next call."""
-        return min(
-            min(it.scheduler.enqueue_due(), it.settler.admission.release_due()) for it in self._sources
-        )
+        """Enqueue periodic jobs. Return the seconds until the next call."""
+        return min(source.scheduler.enqueue_due() for source in self._sources)
 
     def _serve(self, source: _Source, slots: int) -> None:
         """Keep one process running jobs, and replace it when it ends."""

@@ -22,9 +22,8 @@ use coterie_core::base::id::NodeId;
 use coterie_core::base::time::Instant;
 use coterie_core::replica::asks::{MemberChange, MemberRequest};
 use coterie_core::store::{
-    Compare, ComparedValue, Comparison, EntryField, ItemRequest, KeyRange, LeaseId, LockKind, Put, PutLease,
-    RangeQuery, RateLimit, ReadAt, Revision, Sort, SortDirection, StoreAnswer, StoreCommand, StoreOperation,
-    StoreQuery,
+    Compare, ComparedValue, Comparison, EntryField, KeyRange, LeaseId, LockKind, Put, PutLease, RangeQuery,
+    RateLimit, ReadAt, Revision, Sort, SortDirection, StoreAnswer, StoreCommand, StoreOperation, StoreQuery,
 };
 use coterie_macros::shielded;
 use coterie_net::client::{
@@ -475,13 +474,28 @@ impl ClientCore {
         self.command(how, &command, convert::transaction)
     }
 
-    /// Request an item from a work queue with `(consumer, now, until, tries, isolates)`. Return the kind of offer, the
-    /// item's entry, the time at which the next item is due, and the revision.
-    fn take_item(&self, queue: &Arg<'_>, request: &Arg<'_>, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
-        let queue = text(queue)?;
-        let (consumer, now, until, tries, isolates) = request.extract()?;
-        let request = ItemRequest { consumer: text(&consumer)?, now, until, tries, isolates };
-        self.command(how, &StoreCommand::TakeItem { queue, request }, convert::offer)
+    /// Remove the items ``(name, revision, [(key, value, ttl)])`` of a queue, and take the next ones.
+    ///
+    /// Return whether each was removed, the taken and the exhausted entries, whether the consumer has expired,
+    /// ``(is_empty, due, awaits_end, obstacles)``, and the revision.
+    fn exchange_items(
+        &self,
+        queue: &Arg<'_>,
+        finishes: Vec<Arg<'_>>,
+        request: &Arg<'_>,
+        how: CallMode<'_>,
+    ) -> PyResult<Py<PyAny>> {
+        let command = StoreCommand::ExchangeItems {
+            queue: text(queue)?,
+            finishes: finishes.into_iter().map(|part| convert::finish(&part)).collect::<PyResult<_>>()?,
+            request: super::scheduler::take_request(request)?.into(),
+        };
+        self.command(how, &command, convert::work)
+    }
+
+    /// Return the counts of each task of a queue at the time `now`, in microseconds since 1970.
+    fn count_tasks(&self, queue: &Arg<'_>, now: u64, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
+        self.query(how, &StoreQuery::Tasks { queue: text(queue)?, now }, convert::tasks)
     }
 
     /// Replace the header of an item that is unchanged since `revision`, or move it to the failed items. The

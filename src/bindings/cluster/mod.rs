@@ -7,4 +7,5 @@ pub(super) mod client;
 pub(super) mod member;
 pub(super) mod patch;
 pub(super) mod rate;
+pub(super) mod scheduler;
 pub(super) mod simulated;

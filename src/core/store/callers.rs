@@ -175,6 +175,9 @@ impl Store {
         let checked = match query {
             StoreQuery::Range(range) => check_range(user, range),
             StoreQuery::Holder(name) => require(user.sees_queue(name), Right::Read, name),
+            StoreQuery::Tasks { queue, .. } => {
+                require(user.read.cover(&KeyRange::prefix(queue.clone())), Right::Read, queue)
+            }
             StoreQuery::Lease(lease) => self.check_lease(self.served.id, *lease),
             // Only administrators may list the leases, because the list includes the leases of other users.
             StoreQuery::Leases => require(false, Right::Administer, &Bytes::new()),
@@ -246,7 +249,8 @@ impl Store {
             StoreCommand::Claim { queue, .. }
             | StoreCommand::TakeItem { queue, .. }
             | StoreCommand::ReturnItem { queue, .. }
-            | StoreCommand::HeldItems { queue, .. } => {
+            | StoreCommand::HeldItems { queue, .. }
+            | StoreCommand::ExchangeItems { queue, .. } => {
                 check_change(user, &KeyRange::prefix(queue.clone()), true)
             }
             StoreCommand::TimeToLive(key) => check_reading(user, &KeyRange::One(key.clone())),

@@ -1,6 +1,7 @@
 //! The store: executes commands and answers queries.
 
 mod claims;
+mod jobs;
 mod keys;
 mod migration;
 mod reads;
@@ -8,6 +9,8 @@ mod reads;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+
+pub use jobs::BATCH_ITEMS_MAX;
 
 use super::audit::AuditTrail;
 use super::callers::{CallerHeader, ServedUser};
@@ -24,7 +27,7 @@ use super::{
     AuditLines, CALLERS_FROM, CommandOutcome, CommandTicket, Contents, Deferrable, KeyEntry,
     LOGGED_QUOTA_FROM, LeaseChange, LeaseId, LeaseTerms, LockKind, Put, PutFailure, ROLES_KEY, Refusable,
     Revision, SEMANTICS, StoreAnswer, StoreCommand, StoreLimits, StoreQuery, StoreRefusal, StoreStatus,
-    WatchToken,
+    WatchToken, WorkScheduler,
 };
 use crate::base::wire::{Decode, Encode};
 
@@ -51,6 +54,8 @@ pub struct Store {
     /// The indexes of the work queues, by key prefix. An index is built when a consumer first uses the queue, and
     /// is dropped when the queue has no items left.
     work: BTreeMap<Box<[u8]>, WorkIndex>,
+    /// The schedulers of the queues, by prefix. They are built and dropped in the same way.
+    schedulers: BTreeMap<Box<[u8]>, Box<WorkScheduler>>,
     pub(super) woken: Vec<(CommandTicket, StoreAnswer)>,
     pub(super) watched: Vec<(WatchToken, StoreAnswer)>,
     /// The keys that the current command has changed.
@@ -87,6 +92,7 @@ impl Store {
             watches: WaitingWatches::default(),
             lease_changes: Vec::new(),
             work: BTreeMap::new(),
+            schedulers: BTreeMap::new(),
             woken: Vec::new(),
             watched: Vec::new(),
             changed_keys: Vec::new(),
@@ -318,6 +324,9 @@ impl Store {
                 self.return_item((queue, name), *revision, header, *has_failed)
             }
             StoreCommand::HeldItems { queue, consumer } => self.held_items(queue, consumer),
+            StoreCommand::ExchangeItems { queue, finishes, request } => {
+                self.exchange_items(queue, finishes, request)
+            }
             StoreCommand::TimeToLive(key) => Ok(self.time_to_live(key)),
             StoreCommand::RateLimit { key, limit, cost } => self.limit_rate(key, *limit, *cost),
             // This arm is never reached, because `execute_as` splits a batch into single puts.
@@ -331,13 +340,17 @@ impl Store {
         // Queries are not replicated, so they may have a caller header whatever the store's semantics version.
         let (caller, rest) = CallerHeader::split(query).unzip();
         self.served = caller.map_or(self.served, |caller| caller.user);
-        let malformed = || Deferrable::Now(self.answer(Err(StoreRefusal::Malformed)));
+        let malformed = |store: &Self| Deferrable::Now(store.answer(Err(StoreRefusal::Malformed)));
         let response = match StoreQuery::from_bytes(query.slice_ref(rest.unwrap_or(query)), super::VERSION) {
             // A store that simulates the first release refuses this watch, because that release cannot decode it.
-            Ok(StoreQuery::Watch(watch)) if !watch.places && self.known == 1 => malformed(),
+            Ok(StoreQuery::Watch(watch)) if !watch.places && self.known == 1 => malformed(self),
             Ok(StoreQuery::Watch(watch)) => self.watch(token, watch),
+            Ok(ref query @ StoreQuery::Tasks { ref queue, now }) if self.deny_query(query).is_none() => {
+                let counts = self.count_tasks(queue, now);
+                Deferrable::Now(self.answer(Ok(CommandOutcome::Tasks(counts))))
+            }
             Ok(query) => Deferrable::Now(self.query(&query)),
-            Err(_) => malformed(),
+            Err(_) => malformed(self),
         };
         self.served = ServedUser::default();
         encoded(response)
@@ -358,6 +371,9 @@ impl Store {
             StoreQuery::Leases => {
                 let fit = self.limits.answer_bytes_max as usize / size_of::<LeaseId>();
                 Ok(CommandOutcome::Leases(self.leases.keys().take(fit).copied().collect()))
+            }
+            StoreQuery::Tasks { queue, now } => {
+                Ok(CommandOutcome::Tasks(self.count_tasks_by_scan(queue, *now)))
             }
             StoreQuery::Identity => Ok(CommandOutcome::Identity(self.identity)),
             StoreQuery::ClockLead => Ok(CommandOutcome::ClockLead(self.clock_lead() as u64)),

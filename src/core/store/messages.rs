@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coterie_macros::Wire;
 
+use super::scheduler::{Finish, TakeRequest, TaskCounts, WorkBatch};
 use super::{RateDecision, RateError, RateLimit, Right};
 use crate::base::wire::{Decode, Encode, Malformed, WireReader};
 use crate::state::{LeaseId, LeaseTerms, Milliseconds, Revision};
@@ -413,6 +414,19 @@ pub enum StoreCommand {
         /// The number of units.
         cost: u64,
     },
+    /// Removes the items of a queue that are done, and then takes the next ones that may start, all in one revision.
+    /// It replaces [`StoreCommand::TakeItem`]. Answered with [`CommandOutcome::Work`]. Only the values that are kept
+    /// need room in the store. Refused as malformed if the semantics version is below
+    /// [`SCHEDULER_FROM`](super::SCHEDULER_FROM).
+    #[tag(20)]
+    ExchangeItems {
+        /// The prefix of all keys of the queue.
+        queue: Bytes,
+        /// The items that are done.
+        finishes: Vec<Finish>,
+        /// The consumer's id, and the items that it wants.
+        request: Box<TakeRequest>,
+    },
 }
 
 /// A consumer's request for an item. Times come from the consumer's clock, in microseconds since 1970.
@@ -485,6 +499,15 @@ pub enum StoreQuery {
     /// refuse it as malformed.
     #[tag(9)]
     UndatedTime,
+    /// How many items of each task of a queue wait, run and have failed. Answered with [`CommandOutcome::Tasks`].
+    /// Members up to 0.10.0 refuse it as malformed.
+    #[tag(10)]
+    Tasks {
+        /// The prefix of all keys of the queue.
+        queue: Bytes,
+        /// The caller's time, in microseconds since 1970.
+        now: u64,
+    },
 }
 
 /// The kind of lock that a lease is queued for.
@@ -767,6 +790,12 @@ pub enum CommandOutcome {
     /// The decision of a rate limit.
     #[tag(24)]
     RateLimit(RateDecision),
+    /// The items that a consumer has finished and taken.
+    #[tag(25)]
+    Work(Box<WorkBatch>),
+    /// The counts of a queue's tasks.
+    #[tag(26)]
+    Tasks(Vec<TaskCounts>),
 }
 
 /// Why a put of a batch has changed nothing.
@@ -934,6 +963,7 @@ impl StoreCommand {
                 semantics < super::ITEMS_FROM
             }
             Self::RateLimit { .. } => semantics < super::RATE_LIMITS_FROM,
+            Self::ExchangeItems { .. } => semantics < super::SCHEDULER_FROM,
             Self::PutMany(_) => semantics < super::BATCHES_FROM,
             _ => false,
         }
@@ -961,9 +991,13 @@ impl StoreCommand {
         matches!(command, [2 | 3 | 6 | 8, ..])
     }
 
-    /// Returns whether an encoded command asks a rate limit. Reads only the command's tag.
-    pub const fn is_rate_limit(command: &[u8]) -> bool {
-        matches!(command, [19, ..])
+    /// Returns the semantics version that an encoded command needs, if that is a recent one. Reads only its tag.
+    pub const fn recent_semantics(command: &[u8]) -> Option<u16> {
+        match command {
+            [19, ..] => Some(super::RATE_LIMITS_FROM),
+            [20, ..] => Some(super::SCHEDULER_FROM),
+            _ => None,
+        }
     }
 
     /// Returns whether an encoded command queues for a lock. Reads only the command's tag.

@@ -71,6 +71,7 @@ mod rate;
 mod rate_keys;
 mod replicated;
 mod roles;
+mod scheduler;
 mod snapshot;
 mod versions;
 mod watches;
@@ -92,6 +93,9 @@ pub const ITEMS_FROM: u16 = 6;
 /// The first semantics version that supports [`StoreCommand::PutMany`].
 pub const BATCHES_FROM: u16 = 7;
 
+/// The first semantics version that supports [`StoreCommand::ExchangeItems`], and items in lines.
+pub const SCHEDULER_FROM: u16 = 11;
+
 /// The result of a command or a query that the store may refuse.
 type Refusable<T = CommandOutcome> = Result<T, StoreRefusal>;
 
@@ -105,7 +109,7 @@ pub use deadlines::Dating;
 pub use limits::StoreLimits;
 #[cfg(feature = "mutants")]
 pub use limits::StoreMutant;
-pub use machine::Store;
+pub use machine::{BATCH_ITEMS_MAX, Store};
 pub use messages::{
     CommandOutcome, CommandTicket, Compare, ComparedValue, Comparison, Contents, EntryField, EventKind,
     ItemRequest, KeyEntry, KeyEvent, KeyRange, LockKind, OperationOutcome, Put, PutFailure, PutLease,
@@ -114,6 +118,10 @@ pub use messages::{
 };
 pub use rate::{RateDecision, RateError, RateLimit, RateState};
 pub use roles::{ROLES_KEY, Right};
+pub use scheduler::{
+    ChosenItem, Finish, KeptValue, Obstacle, Profile, QueueKey, RateRoom, RateRule, TakeRequest, TaskCounts,
+    TaskRule, WorkBatch, WorkChoice, WorkScheduler,
+};
 pub use snapshot::PinnedSnapshot;
 
 pub use crate::state::{

@@ -16,7 +16,9 @@ use std::time::Duration;
 use super::deadlines::field_of;
 use super::leases::LEASE_WEIGHT;
 use super::order::KeyId;
-use super::{CommandOutcome, Milliseconds, Put, RateError, RateLimit, Refusable, Store, StoreRefusal};
+use super::{
+    CommandOutcome, Milliseconds, Put, RateDecision, RateError, RateLimit, Refusable, Store, StoreRefusal,
+};
 
 /// The first bytes of a value. No UTF-8 text starts with them.
 const MARK: &[u8] = b"\xf9rate";
@@ -44,9 +46,30 @@ impl<'a> RateValue<'a> {
     }
 }
 
+/// The new value of a rate limit's key, and the time until it expires.
+pub(super) struct RateWrite {
+    value: Vec<u8>,
+    ttl: Duration,
+}
+
 impl Store {
     /// Executes [`StoreCommand::RateLimit`](super::StoreCommand::RateLimit).
     pub(super) fn limit_rate(&mut self, key: &bytes::Bytes, limit: RateLimit, cost: u64) -> Refusable {
+        let (decision, write) = self.decide_rate(key, limit, cost)?;
+        if let Some(write) = write {
+            self.reserve_quota((key.len() + write.value.len()) as u64 + LEASE_WEIGHT)?;
+            self.store_rate(key, &write);
+        }
+        Ok(CommandOutcome::RateLimit(decision))
+    }
+
+    /// Decides whether `cost` units may pass, and returns what has to be stored if any do.
+    pub(super) fn decide_rate(
+        &self,
+        key: &bytes::Bytes,
+        limit: RateLimit,
+        cost: u64,
+    ) -> Refusable<(RateDecision, Option<RateWrite>)> {
         if cost > 0 {
             Self::admit_ttl(Duration::from_millis(limit.per))?;
         }
@@ -59,14 +82,18 @@ impl Store {
             .map_or(clock.time(), |value| value.time_at_deadline.saturating_sub(self.time_left(key, value)));
         let (decision, state) =
             limit.decide(stored.map(|value| value.state), cost, now).map_err(StoreRefusal::RateLimit)?;
-        if let Some(state) = state {
+        let write = state.map(|state| {
             let time_at_deadline = state.expires_at.saturating_add(MARGIN);
             let value = RateValue { leaps: clock.leaps(), time_at_deadline, state: &state.value }.encode();
-            self.reserve_quota((key.len() + value.len()) as u64 + LEASE_WEIGHT)?;
-            let deadline = self.deadlines.field_for(Duration::from_millis(time_at_deadline - now));
-            self.set(key, &value, deadline);
-        }
-        Ok(CommandOutcome::RateLimit(decision))
+            RateWrite { value, ttl: Duration::from_millis(time_at_deadline - now) }
+        });
+        Ok((decision, write))
+    }
+
+    /// Sets the key of a rate limit, regardless of the quota.
+    pub(super) fn store_rate(&mut self, key: &[u8], write: &RateWrite) {
+        let deadline = self.deadlines.field_for(write.ttl);
+        self.set(key, &write.value, deadline);
     }
 
     /// Gives an overdue key a later deadline, if it is a rate limit's and only leaps have made it overdue. Returns

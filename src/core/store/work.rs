@@ -1,4 +1,5 @@
-//! Work queues: the layout of their keys, and an index that finds the first free item.
+//! The header of a queue's item, and the index for the commands with which clients up to 0.10.0 take items. Those
+//! commands are in stored logs, so their choices must not change. Later clients use the `scheduler`.
 //!
 //! Clients keep a queue in ordinary keys. `QUEUE/live/consumer/ID` exists while a consumer lives, and the
 //! value of `QUEUE/live/item/NAME` is a line of JSON followed by the item's bytes:
@@ -36,11 +37,11 @@ pub(super) const CONSUMERS: &[u8] = b"consumer/";
 pub(super) struct ItemRecord<'a> {
     /// The text before the `tries` field. It does not change when the item is claimed.
     start: &'a str,
-    priority: i64,
+    pub(super) priority: i64,
     /// When the item is due, in microseconds since 1970.
-    due: u64,
+    pub(super) due: u64,
     pub(super) tries: u32,
-    consumer: &'a str,
+    pub(super) consumer: &'a str,
     /// The line feed that ends the first line, followed by the item's bytes.
     rest: &'a [u8],
 }
@@ -75,14 +76,22 @@ struct ItemGroup {
 
 impl<'a> ItemRecord<'a> {
     /// Parses a value. Accepts only the exact format that clients write.
-    #[expect(clippy::cast_sign_loss, reason = "a time before 1970 is due, as 0 is")]
     pub(super) fn parse(value: &'a [u8]) -> Option<Self> {
+        Self::parse_with(value, |priority| priority.parse().ok())
+    }
+
+    /// Does the same, but takes a priority beyond 64 bits as the nearest one within them.
+    pub(super) fn parse_any_priority(value: &'a [u8]) -> Option<Self> {
+        Self::parse_with(value, |text| text.parse().ok().or_else(|| Some(text.parse::<f64>().ok()? as i64)))
+    }
+
+    fn parse_with(value: &'a [u8], parse_priority: impl FnOnce(&str) -> Option<i64>) -> Option<Self> {
         let (line, rest) = value.split_at(value.iter().position(|byte| *byte == b'\n')?);
         let (start, end) = std::str::from_utf8(line).ok()?.split_once(r#", "tries": "#)?;
         let (priority, due) = start.strip_prefix(r#"{"priority": "#)?.split_once(r#", "due": "#)?;
         let (tries, consumer) = end.strip_suffix(r#""}"#)?.split_once(r#", "consumer": ""#)?;
-        let due = (due.parse::<f64>().ok()? * 1e6).ceil() as u64;
-        let priority = priority.parse().ok()?;
+        let due = microseconds(due.parse().ok()?);
+        let priority = parse_priority(priority)?;
         let tries = tries.parse().ok()?;
         Some(Self { start, priority, due, tries, consumer, rest })
     }
@@ -198,6 +207,11 @@ impl ItemGroup {
             self.delayed.insert((due, position));
         }
     }
+}
+
+/// Converts seconds since 1970. An earlier time becomes 0.
+pub(super) fn microseconds(seconds: f64) -> u64 {
+    (seconds * 1e6).ceil() as u64
 }
 
 /// If `key` looks like an item's key, returns its `QUEUE/live/` prefix.

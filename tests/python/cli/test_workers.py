@@ -48,7 +48,8 @@ def test_a_worker_is_listed_with_its_job_until_it_stops(shop, monkeypatch, capsy
     assert worker["pid"] == process.pid or sys.platform == "win32"  # there, a launcher starts Python
     assert worker["jobs"] == [{"id": running.id, "task": "wait\x1b", "try": 1}]
     assert 0 < queue["oldest_due_seconds"] < TIMEOUT
-    summary, described, job = workers().splitlines()
+    summary, task, described, job = workers().splitlines()
+    assert task.startswith(r"  wait\x1b: 1 waiting, 1 running, 0 failed; the oldest has been due for 0:")
     assert re.fullmatch(r"shop: 1 worker; the oldest due job has waited 0:\d\d:\d\d", summary)
     assert re.fullmatch(rf"  \S+, process {worker['pid']}, since [-\d :]+: 1 running job", described)
     assert job == rf"    {running.id} wait\x1b, try 1"

@@ -3,6 +3,7 @@
 import logging
 import os
 import signal
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -131,3 +132,13 @@ def test_an_error_while_a_result_is_stored_stops_an_idle_worker(shop):
     shop.enqueue("abs", -1)
     assert shop.start("--concurrency=2").wait(TIMEOUT) == 1
     assert "ZeroDivisionError" in shop.read("log")
+
+
+def test_closing_the_queue_ends_a_worker_in_another_thread():
+    with coterie.connect("memory:", timeout=30) as client, ThreadPoolExecutor(1) as thread:
+        tasks = Tasks("shop", client)
+        job = tasks.task(abs).enqueue(-1)
+        worker = thread.submit(tasks.work, concurrency=1)
+        assert job.result(TIMEOUT) == 1
+        tasks.queue.close()
+        assert worker.result(TIMEOUT) is None

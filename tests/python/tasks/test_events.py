@@ -99,7 +99,7 @@ def test_the_next_worker_logs_the_try_of_a_lost_one(tasks, caplog, tries, losses
 @pytest.mark.parametrize("outcome", [Outcome("done", result=b"1"), Outcome("failed"), Outcome("postponed")])
 def test_a_worker_that_is_offered_its_running_job_goes_on_with_that_try(tasks, outcome):
     job = tasks.task(abs).enqueue(1)
-    settler = Settler(tasks._store, threading.Event())
+    settler = Settler(tasks._store, tasks.queue, threading.Event())
 
     def run_through_an_outage(current):
         current.note_start("abs", 2)
@@ -120,7 +120,7 @@ def test_a_worker_that_is_offered_its_running_job_goes_on_with_that_try(tasks, o
 
 def test_a_retry_that_is_taken_before_the_failed_try_is_forgotten_keeps_its_number(tasks, monkeypatch):
     tasks.task(abs).enqueue(1)
-    settler = Settler(tasks._store, threading.Event())
+    settler = Settler(tasks._store, tasks.queue, threading.Event())
     store_end = settler._store_end
 
     def store_end_and_take(*args):
@@ -170,9 +170,15 @@ def test_a_worker_serves_metrics_and_its_health(shop):
         ("coterie_tasks_running", "shop"): 1,
         ("coterie_tasks_queued", "shop"): 2,
         ("coterie_tasks_failed", "shop"): 1,
+        ("coterie_tasks_jobs", "shop", "wait", "waiting"): 1,
+        ("coterie_tasks_jobs", "shop", "wait", "running"): 1,
+        ("coterie_tasks_jobs", "shop", 'in"vert', "failed"): 1,
     }
     assert {name: values[name] for name in expected} == expected
     assert 0 < values["coterie_tasks_oldest_due_seconds", "shop"] < TIMEOUT
+    assert 0 < values["coterie_tasks_task_oldest_due_seconds", "shop", "wait"] < TIMEOUT
+    shop.tasks._store.pause("wait")
+    assert 'coterie_tasks_held_back{queue="shop",task="wait",reason="paused"} 1' in fetch(f"{url}/metrics")[1]
     assert [fetch(f"{url}/{path}")[0] for path in ("health", "readyz")] == [200, 200]
 
     shop.member.close()

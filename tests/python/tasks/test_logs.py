@@ -72,12 +72,12 @@ def test_a_django_task_gets_plain_json_without_a_warning(python, tmp_path):
     assert "{'7': [30]}" in work(python, "settings")
 
 
-def test_a_worker_without_tasks_warns_and_names_a_job_that_waits(python, tmp_path):
+def test_a_worker_without_tasks_warns_and_names_the_task_of_a_job_that_waits(python, tmp_path):
     (tmp_path / "shop.py").write_text(TASKS)
-    job = python("-c", "import shop; print(shop.tasks.task(abs).enqueue(1).id)").strip()
+    python("-c", "import shop; shop.tasks.task(abs).enqueue(1)")
     output = work(python, "shop")
     assert "has no tasks" in output
-    assert job in output
+    assert "no registered task is named 'abs'" in output
 
 
 @pytest.mark.requires(package="django")

@@ -8,12 +8,13 @@ import pytest
 
 import coterie
 from coterie.tasks import Tasks, current_job
+from support.cluster.choosers import any_chooser_fixture  # noqa: F401 - a fixture
 from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
 from support.waiting import TIMEOUT
 
 
 @pytest.fixture
-def tasks():
+def tasks(any_chooser):  # noqa: ARG001 - needed for its effect
     with coterie.connect("memory:", timeout=30) as client:
         yield Tasks("shop", client)
 
@@ -31,7 +32,6 @@ def test_the_jobs_of_a_paused_task_wait_and_then_run_in_order_with_all_their_tri
     mail.resume()
     tasks.drain()
     assert (mail.is_paused(), runs) == (False, [("bob", 1), ("ann", 1), ("cy", 1), ("di", 1)])
-    assert not tasks.client.kv.count("coterie/queue/shop/parked/")
 
 
 def test_a_pause_leaves_the_delays_of_jobs_as_they_are(tasks):

@@ -9,14 +9,15 @@ import pytest
 import coterie
 import coterie.testing
 from coterie.tasks import Tasks, current_job
+from support.cluster.choosers import any_chooser_fixture  # noqa: F401 - a fixture
 from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
-from support.waiting import TIMEOUT, eventually
+from support.waiting import TIMEOUT
 
 calm = coterie.testing.actors(seeds=[0], faults=[], shrink=0)
 
 
 @pytest.fixture
-def tasks():
+def tasks(any_chooser):  # noqa: ARG001 - needed for its effect
     with coterie.connect("memory:", timeout=30) as client:
         yield Tasks("shop", client)
 
@@ -65,11 +66,44 @@ def test_jobs_that_wait_run_when_their_limit_is_removed(tasks):
     deployed.task(abs)
     deployed.work(burst=True)
     assert [job.result(0) for job in jobs] == [0, 1, 2]
-    assert not tasks.client.kv.count("coterie/queue/shop/parked/")
+
+
+def test_tasks_and_a_client_share_a_named_limit(tasks):
+    calls = [tasks.task(abs, name=name, rate=4, per=3600, rate_name="partner") for name in "ab"]
+    limit = tasks.client.rate_limit("partner", 4, per=3600)
+    assert limit.try_acquire()
+    jobs = [call.enqueue(number) for number in range(3) for call in calls]
+    tasks.work(burst=True)
+    assert [job.status() for job in jobs] == ["done"] * 3 + ["waiting"] * 3
+    assert not limit.try_acquire()
 
 
 @pytest.mark.slow
-def test_a_backlog_is_parked_in_batches_and_then_left_alone(tasks):
+def test_a_worker_that_may_not_use_its_rate_limit_names_the_key_and_runs_other_tasks(caplog):
+    with coterie.Cluster(1) as cluster, cluster.connect(timeout=30) as admin:
+        admin.roles.enable()
+        admin.roles.grant(
+            "ann", read="coterie/queue/shop/", write="coterie/queue/shop/", lock="coterie/lease/"
+        )
+        secret = coterie._coterie.named_secret("ann", "coterie", cluster.secret).encode()
+        with coterie.connect(cluster.url, secret=secret, timeout=30) as client:
+            tasks = Tasks("shop", client)
+            jobs = [tasks.task(abs, rate=5, per=1).enqueue(1), tasks.task(repr).enqueue(1)]
+            tasks.work(burst=True, concurrency=1)
+            assert [job.status() for job in jobs] == ["waiting", "done"]
+    assert "may not write 'coterie/rate_limits/tasks.shop/1000/abs'" in caplog.text
+
+
+def test_a_named_limit_needs_a_rate_and_one_period(tasks):
+    with pytest.raises(coterie.ConfigError, match="add rate= and per="):
+        tasks.task(abs, rate_name="partner")
+    tasks.task(abs, rate=1, per=60, rate_name="partner")
+    with pytest.raises(coterie.ConfigError, match="the same per="):
+        tasks.task(repr, rate=1, per=1, rate_name="partner")
+
+
+@pytest.mark.slow
+def test_a_backlog_that_waits_for_its_turns_is_not_written(tasks):
     call = tasks.task(abs, rate=2, per=3600)
     for number in range(2000):
         call.enqueue(number)
@@ -78,19 +112,9 @@ def test_a_backlog_is_parked_in_batches_and_then_left_alone(tasks):
     tasks.work(burst=True)
     after = tasks.client.status().revision
     assert (other.result(0), tasks.queue.qsize()) == ("1", 1998)
-    assert after - before < 100
+    assert after - before < 20
     tasks.work(burst=True)
-    assert {entry.version for entry in tasks.client.kv.range("coterie/queue/shop/live/item/")} <= {2, 3}
-
-
-@pytest.mark.slow
-def test_large_jobs_are_parked_and_released(tasks):
-    size = tasks.task(len, rate=1, per=3600)
-    jobs = [size.enqueue("x" * 400_000) for _ in range(20)]
-    tasks.work(burst=True)
-    size.resume()
-    tasks.drain()
-    assert {job.result(0) for job in jobs} == {400_000}
+    assert {entry.version for entry in tasks.client.kv.range("coterie/queue/shop/live/item/")} == {1}
 
 
 @pytest.mark.slow
@@ -113,6 +137,23 @@ def test_jobs_start_at_the_rate_in_the_order_of_the_queue_and_canceled_ones_leav
         call.enqueue("f").result()
         assert starts == [(name, 1) for name in "a!bdef"]
         assert world.now == pytest.approx(50, abs=3)
+
+    test()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("any_chooser")
+def test_workers_that_compete_for_jobs_waste_no_turn():
+    tasks = Tasks("shop")
+    call = tasks.task(abs, rate=6, per=600)
+
+    @calm
+    def test(world):
+        for _ in range(3):
+            world.start(tasks.work, daemon=True)
+        for number in range(6):
+            time.sleep(1)
+            assert call.enqueue(number).result(5) == number
 
     test()
 
@@ -153,9 +194,6 @@ def test_turns_are_not_saved_up_while_all_slots_are_busy():
         block.enqueue()
         world.start(tasks.work, daemon=True)
         time.sleep(9)
-        # Only one round of jobs was released, which is one more write than taking and parking a job.
-        versions = sorted(entry.version for entry in tasks.client.kv.range("coterie/queue/shop/live/item/"))
-        assert versions[1:] == [3] * 6 + [4] * 2
         jobs[-1].result()
         assert shortest_window(times, 3) > 1.9
 
@@ -164,7 +202,7 @@ def test_turns_are_not_saved_up_while_all_slots_are_busy():
 
 @pytest.mark.slow
 @pytest.mark.ci
-def test_the_limit_holds_over_real_workers_and_outlasts_the_one_that_parked_the_jobs(shop):
+def test_the_limit_holds_over_real_workers_and_outlasts_the_first(shop):
     shop.write("""
         @tasks.task(rate=10, per=1, tries=1)
         def call():
@@ -185,7 +223,6 @@ def test_the_limit_holds_over_real_workers_and_outlasts_the_one_that_parked_the_
     # A job reads the clock some time after it got its turn, so only the distance from the beginning is certain.
     assert all(moment - begin >= number // 10 for number, moment in enumerate(times))
     assert times[-1] - times[10] > 2
-    eventually(lambda: not shop.member.kv.count("coterie/queue/shop/parked/"))
 
 
 @pytest.mark.slow

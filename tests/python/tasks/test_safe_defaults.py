@@ -16,8 +16,8 @@ from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
 from support.waiting import TIMEOUT, eventually
 
 ONE_TRY = """
-    tasks.task(lambda: note("charged") or wait_for("never"), name="charge", tries=1)
-    tasks.task(lambda: wait_for("notes") or os._exit(3), name="crash", tries=2)
+    tasks.task(lambda: note("charged") or os.mkdir("noted") or wait_for("never"), name="charge", tries=1)
+    tasks.task(lambda: wait_for("noted") or os._exit(3), name="crash", tries=2)
     tasks.task(lambda: wait_for("never"), name="hang", tries=1, time_limit=0.2)
     tasks.task(lambda: note("charged") or os._exit(3), name="charge_and_crash", tries=1)
 """

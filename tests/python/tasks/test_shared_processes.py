@@ -4,12 +4,11 @@ import json
 import os
 import re
 import signal
-from queue import Empty
 
 import pytest
 
 import coterie
-from coterie._cluster.recipes.queues.workers import BatchTaker, finish_together
+from coterie._cluster.recipes.queues.workers import BatchTaker
 from coterie.tasks import Tasks
 from coterie.tasks._worker import Options
 from support.consoles import signal_group
@@ -40,17 +39,17 @@ def test_batches_keep_the_order_and_take_no_more_than_asked():
         for number in range(20):
             queue.put(str(number))
         taker = BatchTaker(queue)
-        batches = [taker.take(6, waits=False) for _ in range(6)]
-        with pytest.raises(Empty):
-            taker.take(6, waits=False)
-        taker.close()
+        batches = [taker.take(6) for _ in range(3)]
         items = [item for batch in batches for item in batch]
-        assert [len(batch) for batch in batches] == [1, 2, 4, 6, 6, 1]
+        kept = [("coterie/queue/numbers/result/0", b"done", 60.0)]
+        removed, taken = taker.exchange([(items[0], kept), *((item, []) for item in items[1:])], 6)
+        items += taken
+        assert (removed, [len(batch) for batch in (*batches, taken)]) == ([True] * 18, [6, 6, 6, 2])
         assert [int(item.value) for item in items] == list(range(20))
-        assert finish_together(queue, items[:18], [("put", "finished", b"18")])
-        assert (queue.qsize(), client.kv["finished"]) == (2, b"18")
+        assert (taker.take(6), queue.qsize(), client.kv[kept[0][0]]) == ([], 2, b"done")
         client.kv.delete(items[18]._stored.key)
-        assert not finish_together(queue, items[18:], [("put", "finished", b"20")])
+        assert taker.exchange([(items[18], [(kept[0][0], b"again", 60.0)])], 6) == ([False], [])
+        assert client.kv[kept[0][0]] == b"done"
         items[19].done()
         with pytest.raises(coterie.LockLostError):
             items[18].done()

@@ -289,7 +289,7 @@ def test_a_job_that_succeeds_after_its_worker_was_given_up_is_no_failure(tasks: 
         assert job.status() == "failed"
         return Outcome("done", result=b"1")
 
-    Settler(tasks._store, threading.Event()).run(tasks.queue.get(timeout=0), call_in_an_outage)
+    Settler(tasks._store, tasks.queue, threading.Event()).run(tasks.queue.get(timeout=0), call_in_an_outage)
     assert (job.result(timeout=0), tasks.queue.counts()) == (1, {"waiting": 0, "running": 0, "failed": 0})
 
 

@@ -59,6 +59,35 @@ def test_workers_of_both_versions_share_the_jobs_and_the_schedule(tmp_path, monk
     assert (tmp_path / "ticks").read_text() == "x"
 
 
+LIMITED = """
+from coterie.tasks import Tasks
+
+tasks = Tasks("shop")
+call = tasks.task(abs, rate=1, per=3600)
+other = tasks.task(repr)
+"""
+
+
+@pytest.mark.parametrize("format_version", [10, 11])
+def test_an_old_worker_leaves_lines_alone_and_its_parked_jobs_run_here(tmp_path, monkeypatch, format_version):
+    (tmp_path / "shop.py").write_text(LIMITED)
+    monkeypatch.chdir(tmp_path)
+    with coterie.Member("a", listen="127.0.0.1:0", data_dir="data", format_version=format_version) as member:
+        monkeypatch.setenv("COTERIE_URL", member.url)
+        tasks = Tasks("shop", member)
+        limited = tasks.task(abs).enqueue_many([(-1,), (-2,), (-3,)])
+        in_line = tasks.task(repr).options(line="ann").enqueue_many([(1,), (2,)])
+        burst = "-m", "coterie", "worker", "shop", "--burst", "--concurrency=2"
+        subprocess.run([os.environ["COTERIE_PYTHON_BEFORE"], "-E", *burst], check=True)
+        assert [job.status() for job in limited + in_line] == ["done", *["waiting"] * 4]
+        assert member.kv.count("coterie/queue/shop/parked/") == 2
+        subprocess.run([sys.executable, *burst], check=True)
+        assert [job.status() for job in limited + in_line] == ["done", "waiting", "waiting", "done", "done"]
+        (tmp_path / "shop.py").write_text(LIMITED.replace("rate=1,", "rate=100,"))
+        subprocess.run([sys.executable, *burst], check=True)
+        assert [job.result(timeout=0) for job in limited] == [1, 2, 3]
+
+
 ECHO = """
 from coterie.tasks import Tasks
 

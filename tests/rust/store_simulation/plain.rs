@@ -187,7 +187,7 @@ impl Plain {
             StoreQuery::UndatedTime => Ok(CommandOutcome::UndatedTime(None)),
             StoreQuery::Identity => Ok(CommandOutcome::Identity(0)),
             // The model cannot know the digest of the store.
-            StoreQuery::Status => Err(StoreRefusal::Malformed),
+            StoreQuery::Status | StoreQuery::Tasks { .. } => Err(StoreRefusal::Malformed),
         };
         StoreAnswer { revision: self.revision, reply: reply.unwrap_or_else(CommandOutcome::Refused) }
     }
@@ -317,6 +317,7 @@ impl Plain {
             }
             StoreCommand::Claim { .. }
             | StoreCommand::TakeItem { .. }
+            | StoreCommand::ExchangeItems { .. }
             | StoreCommand::ReturnItem { .. }
             | StoreCommand::HeldItems { .. } => unreachable!("the model of claims is in test_claims.py"),
             StoreCommand::RateLimit { .. } => unreachable!("rate limits are checked in time/rate_limits.rs"),

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Sequence
-from typing import Any, Literal, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from coterie._cluster.client.values import (
     Key,
@@ -33,8 +33,16 @@ Step = PlainStep | tuple[str, Key, Value, float]
 TransactionReply = tuple[bool, list[Any], int]
 #: The entries, whether there are more, the total number of keys in the range, and the revision.
 RangeReply = tuple[list[RawEntry], bool, int, int]
-#: The outcome of a request to take an item from a work queue. It mirrors `WorkOffer` in `store/messages.rs`.
-OfferKind = Literal["taken", "exhausted", "empty", "expired"]
+#: A consumer's request for items of a work queue. It mirrors `TakeRequest` in `store/scheduler/messages.rs`.
+TakeRequest = tuple[str, int, int, int, int, bool, bool, bytes]
+#: An item that is done: its name, its revision, and the keys to store, each with its value and its lifetime.
+Finish = tuple[bytes, int, Sequence[tuple[str, bytes, float]]]
+#: What holds for the items that were not taken: the last four fields of `WorkBatch` in the same file.
+Remainder = tuple[bool, int | None, bool, dict[str, str]]
+#: The first four fields of `WorkBatch`, the others, and the revision.
+ExchangeReply = tuple[list[bool], list[RawEntry], list[RawEntry], bool, Remainder, int]
+#: The fields of `TaskCounts` in the same file.
+CountsRow = tuple[str, int, str | None, int, int, int, int, int | None, int, str]
 
 #: The arguments of the smallest range request. Its reply contains the current revision.
 PRESENT = ("", None, True, 1, False, True, False, None)
@@ -226,10 +234,13 @@ class Core(Protocol):
 
     # Work queues
 
-    def take_item(
-        self, queue: Key, request: tuple[str, int, int, int, bool], timeout: float, /
-    ) -> tuple[OfferKind, RawEntry | None, int | None, int]:
-        """Ask for an item with ``(consumer, now, until, tries, isolates)``. Return the fields of an `Offer`."""
+    def exchange_items(
+        self, queue: Key, finishes: Sequence[Finish], request: TakeRequest, timeout: float, /
+    ) -> ExchangeReply:
+        """Remove items that are done, and take the next ones."""
+
+    def count_tasks(self, queue: Key, now: int, timeout: float, /) -> list[CountsRow]:
+        """Return the counts of each task of a queue at a time, in microseconds since 1970."""
 
     def return_item(
         self, queue: Key, name: Key, revision: int, header: bytes, has_failed: bool, timeout: float, /

@@ -12,7 +12,7 @@ import contextlib
 import random
 import time
 from datetime import timedelta
-from math import ceil, inf
+from math import inf
 from urllib.parse import quote
 
 from coterie import _coterie
@@ -21,7 +21,6 @@ from coterie._base.templates import alters_data
 from coterie._cluster.client.arguments import checked_name, refused, wait_timeout, whole_number
 from coterie._cluster.client.contexts_async import Context
 from coterie._cluster.client.holds import checked_ttl
-from coterie._cluster.client.keys import prefix_of
 from coterie._cluster.client.locks_async import why_unanswered
 from coterie._cluster.client.tasks import sleep
 from coterie._cluster.client.values import Key
@@ -62,9 +61,8 @@ class RateLimit(Uncopied):
         self._context = context
         self._name = name
         self._per = checked_ttl(per, "per")
-        # Round first, because 2.007 * 1000 is slightly more than 2007.
-        self._rate = Rate(whole_number("n", n, least=1), max(1, ceil(round(self._per * 1000, 3))))
-        self._prefix = f"{prefix_of('rate_limits', name)}{self._rate.per}/"
+        self._rate = Rate.in_seconds(whole_number("n", n, least=1), self._per)
+        self._prefix = self._rate.key_prefix(name)
 
     @alters_data
     async def try_acquire(self, key: Key = "", cost: int = 1) -> RateDecision:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from math import ceil
 from typing import NamedTuple
 
 from coterie._base.exports import public
+from coterie._cluster.client.keys import prefix_of
 
 
 class Rate(NamedTuple):
@@ -14,6 +16,16 @@ class Rate(NamedTuple):
     n: int
     per: int
     fixed_window: bool = False
+
+    @classmethod
+    def in_seconds(cls, n: int, per: float) -> Rate:
+        """Return the limit of `n` units in `per` seconds."""
+        # Round first, because 2.007 * 1000 is slightly more than 2007.
+        return cls(n, max(1, ceil(round(per * 1000, 3))))
+
+    def key_prefix(self, name: str) -> str:
+        """Return the prefix of the keys that hold the states of this limit under a name."""
+        return f"{prefix_of('rate_limits', name)}{self.per}/"
 
 
 @public("coterie.client")

@@ -11,8 +11,8 @@ use coterie_core::raft::RaftRole;
 use coterie_core::replica::MemberAnswer;
 use coterie_core::store::CommandOutcome::Done;
 use coterie_core::store::{
-    CommandOutcome, Compare, ComparedValue, Comparison, EventKind, KeyEntry, KeyRange, LeaseId,
-    OperationOutcome, Put, PutLease, RangeQuery, StoreAnswer, StoreOperation, WorkOffer,
+    CommandOutcome, Compare, ComparedValue, Comparison, EventKind, Finish, KeptValue, KeyEntry, KeyRange,
+    LeaseId, OperationOutcome, Put, PutLease, RangeQuery, StoreAnswer, StoreOperation,
 };
 use coterie_net::client::HeldLock;
 use coterie_net::rpc::{DialCause, DialFailure};
@@ -23,6 +23,7 @@ use pyo3::types::{PyByteArray, PyBytes, PyList, PyString};
 
 use super::handles::WatchedEvents;
 use super::{Arg, ClientHold, PyReply, duration};
+use crate::cluster::scheduler;
 use crate::errors;
 
 /// Reads a key or a name. A str is encoded as UTF-8.
@@ -106,6 +107,15 @@ pub(super) fn operation(operation: &Arg<'_>) -> PyResult<StoreOperation> {
     })
 }
 
+/// Reads an item that is done, `(name, revision, [(key, value, ttl)])`.
+pub(super) fn finish(finish: &Arg<'_>) -> PyResult<Finish> {
+    let (name, revision, kept): (Arg<'_>, _, Vec<(Arg<'_>, Arg<'_>, f64)>) = finish.extract()?;
+    let kept = kept.iter().map(|(key, value, ttl)| {
+        Ok(KeptValue { key: text(key)?, value: bytes(value)?, ttl: duration(*ttl) })
+    });
+    Ok(Finish { name: text(&name)?, revision, kept: kept.collect::<PyResult<_>>()? })
+}
+
 /// Reads the seconds after which a key expires, if it does.
 pub(super) fn expiry(ttl: Option<f64>) -> PutLease {
     ttl.map_or(PutLease::None, |ttl| PutLease::For(duration(ttl)))
@@ -138,15 +148,16 @@ pub(super) fn first(py: Python<'_>, answer: StoreAnswer) -> PyReply {
     entries.first().map(entry).into_py_any(py)
 }
 
-pub(super) fn offer(py: Python<'_>, answer: StoreAnswer) -> PyReply {
-    let CommandOutcome::Offer(offer) = answer.reply else { return Err(unexpected()) };
-    let (kind, item, due) = match offer {
-        WorkOffer::Taken(item) => ("taken", Some(item), None),
-        WorkOffer::Exhausted(item) => ("exhausted", Some(item), None),
-        WorkOffer::Empty { due } => ("empty", None, due),
-        WorkOffer::Expired => ("expired", None, None),
-    };
-    (kind, item.as_ref().map(entry), due, answer.revision).into_py_any(py)
+pub(super) fn work(py: Python<'_>, answer: StoreAnswer) -> PyReply {
+    let CommandOutcome::Work(batch) = answer.reply else { return Err(unexpected()) };
+    let (taken, exhausted) = (entries_of(py, &batch.taken)?, entries_of(py, &batch.exhausted)?);
+    let rest = (batch.is_empty, batch.due, batch.awaits_end, scheduler::obstacles(&batch.obstacles));
+    (&batch.finished, taken, exhausted, batch.is_expired, rest, answer.revision).into_py_any(py)
+}
+
+pub(super) fn tasks(py: Python<'_>, answer: StoreAnswer) -> PyReply {
+    let CommandOutcome::Tasks(counts) = answer.reply else { return Err(unexpected()) };
+    scheduler::task_counts(py, &counts)
 }
 
 pub(super) fn range(py: Python<'_>, answer: StoreAnswer) -> PyReply {

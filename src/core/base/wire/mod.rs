@@ -21,7 +21,7 @@ pub mod value;
 
 /// The version of the encoding that this build writes. The `raised-version` feature increases it, so that
 /// tests can simulate an upgrade to a future release.
-pub const VERSION: u16 = if cfg!(feature = "raised-version") { 11 } else { 10 };
+pub const VERSION: u16 = if cfg!(feature = "raised-version") { 12 } else { 11 };
 /// The oldest version that this build still reads.
 pub const VERSION_MIN: u16 = 1;
 /// The oldest version that members and clients speak. Only stored data may be older.

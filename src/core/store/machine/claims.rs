@@ -9,7 +9,8 @@ use super::Store;
 use crate::store::contenders::is_contender_key;
 use crate::store::work::{CONSUMERS, FAILED, ITEMS, ItemRecord, LIVE, TICKETS, WorkIndex, queue_of};
 use crate::store::{
-    CLAIMS_FROM, CommandOutcome, ItemRequest, KeyRange, Put, Refusable, Revision, StoreRefusal, WorkOffer,
+    CLAIMS_FROM, CommandOutcome, ItemRequest, KeyRange, Put, Refusable, Revision, SCHEDULER_FROM,
+    StoreRefusal, WorkOffer,
 };
 
 /// The maximum size in bytes of a consumer id, and of the first line of an item that a consumer hands back.
@@ -19,8 +20,7 @@ impl Store {
     /// Executes [`StoreCommand::TakeItem`](crate::store::StoreCommand::TakeItem).
     pub(super) fn take_item(&mut self, queue: &[u8], request: &ItemRequest) -> Refusable<WorkOffer> {
         let live = Self::live_prefix(queue)?;
-        let id = plain_id(&request.consumer).filter(|id| id.len() <= HEADER_BYTES_MAX);
-        let id = id.ok_or(StoreRefusal::Malformed)?;
+        let id = checked_id(&request.consumer)?;
         self.build_index(&live);
         let is_alive = |id: &str| self.history.get(&[&live[..], CONSUMERS, id.as_bytes()].concat()).is_some();
         if !id.is_empty() && !is_alive(id) {
@@ -56,14 +56,14 @@ impl Store {
         header: &[u8],
         has_failed: bool,
     ) -> Refusable {
-        let key = [&Self::live_prefix(queue)?[..], ITEMS, name].concat();
+        Self::live_prefix(queue)?;
         if header.len() > HEADER_BYTES_MAX || first_line(header) != Some(header) {
             return Err(StoreRefusal::Malformed);
         }
-        let Some(slot) = self.history.get(&key).filter(|slot| slot.latest.mod_revision == revision) else {
+        let Some(key) = self.unchanged_item(queue, name, revision) else {
             return Ok(CommandOutcome::Transaction { succeeded: false, results: Vec::new() });
         };
-        let value = slot.latest.value();
+        let value = self.history.get(&key).ok_or(StoreRefusal::KeyNotFound)?.latest.value();
         let value = [header, &value[first_line(value).ok_or(StoreRefusal::Malformed)?.len()..]].concat();
         if has_failed {
             self.delete(&KeyRange::One(key.into()), false);
@@ -79,6 +79,12 @@ impl Store {
     pub(super) fn held_items(&mut self, queue: &[u8], consumer: &[u8]) -> Refusable {
         let live = Self::live_prefix(queue)?;
         let id = plain_id(consumer).ok_or(StoreRefusal::Malformed)?;
+        if self.semantics() >= SCHEDULER_FROM {
+            return Ok(CommandOutcome::of_entries(self.with_scheduler(queue, |store, scheduler| {
+                let keys = scheduler.held_by(consumer).map(|path| [queue, path].concat());
+                keys.filter_map(|key| Some(store.history.get(&key)?.latest.outline(&key))).collect()
+            })));
+        }
         self.build_index(&live);
         let held = self.work.get(&live[..]).into_iter().flat_map(|index| index.held_by(id));
         let mut entries: Vec<_> =
@@ -153,6 +159,11 @@ impl Store {
             }
         }
     }
+}
+
+/// Returns the id of a consumer, if it fits into the header of an item.
+pub(super) fn checked_id(consumer: &[u8]) -> Refusable<&str> {
+    plain_id(consumer).filter(|id| id.len() <= HEADER_BYTES_MAX).ok_or(StoreRefusal::Malformed)
 }
 
 /// Returns the id of a consumer if the id can be written into JSON without escaping.

@@ -6,7 +6,7 @@ use coterie_core::base::id::RequestId;
 use coterie_core::base::wire::VERSION;
 use coterie_core::replica::ReplicaRequest;
 use coterie_core::replica::asks::MemberRequest;
-use coterie_core::store::{RATE_LIMITS_FROM, SEMANTICS, StoreCommand};
+use coterie_core::store::{SEMANTICS, StoreCommand};
 
 use super::{Driver, INTERNAL_REQUEST};
 
@@ -14,8 +14,9 @@ impl Driver {
     #[inline]
     pub(super) fn upgrade_if_needed(&mut self, ask: &MemberRequest) {
         if self.config.upgrades_on_demand
-            && self.config.format_version < RATE_LIMITS_FROM
-            && matches!(ask, MemberRequest::Command { command, .. } if StoreCommand::is_rate_limit(command))
+            && let MemberRequest::Command { command, .. } = ask
+            && StoreCommand::recent_semantics(command)
+                .is_some_and(|needed| self.config.format_version < needed)
         {
             // The identity file comes first, because it makes earlier releases refuse the directory.
             if let Err(failure) = self.directory.write_identity(&self.identity, VERSION) {

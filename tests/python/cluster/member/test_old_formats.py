@@ -10,6 +10,7 @@ import pytest
 
 import coterie
 from coterie.__main__ import main
+from coterie.tasks import Tasks
 from support.cluster.old_formats import unpack, written_contents
 from support.ports import free_ports
 from support.programs import read_program
@@ -65,9 +66,23 @@ def check_cluster(directory: Path, written, logins=5) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", range(1, 11))
+@pytest.mark.parametrize("version", range(1, 12))
 def test_a_cluster_of_each_format_opens_whole_with_one_member_down(tmp_path, version):
     check_cluster(tmp_path, unpack(f"format-{version}", tmp_path), 2 if version >= 10 else 5)
+
+
+@pytest.mark.slow
+def test_the_jobs_that_format_11_has_scheduled_keep_their_states(tmp_path):
+    unpack("format-11", tmp_path)
+    target = tmp_path / "restored"
+    assert main(["backup", str(tmp_path / "n0"), str(tmp_path / "backup"), "--accept-loss"]) == 0
+    assert main(["restore", str(tmp_path / "backup"), "--data-dir", str(target), "--name", "a"]) == 0
+    with coterie.Member("a", listen="127.0.0.1:0", data_dir=target, timeout=TIMEOUT) as member:
+        tasks = Tasks("shop", member)
+        *done, last = map(tasks.job, member.kv["jobs"].decode().split())
+        assert ([job.result(0) for job in done], last.status()) == ([1, 2], "waiting")
+        with tasks.queue.get(timeout=0) as item:
+            assert b'"line": "ann", "args": [-3]' in item.value
 
 
 @pytest.mark.skipif("COTERIE_PYTHON_BEFORE" not in os.environ, reason="`make test-upgrade` installs releases")
@@ -79,7 +94,7 @@ def test_the_members_of_a_release_are_all_stopped_and_replaced(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", range(1, 11))
+@pytest.mark.parametrize("version", range(1, 12))
 def test_a_directory_of_each_format_can_be_backed_up_and_restored(tmp_path, version):
     written = unpack(f"format-{version}", tmp_path)
     target = tmp_path / "restored"

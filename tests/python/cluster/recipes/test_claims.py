@@ -23,8 +23,9 @@ import coterie.aio
 from coterie import _coterie
 from coterie._cluster.recipes import copies
 from coterie._cluster.recipes.queues import choosers_sync as choosers, watches_sync as watches
-from coterie._cluster.recipes.queues.backlog import Backlog, Offer, StoredItem
+from coterie._cluster.recipes.queues.backlog import Layout, StoredItem
 from coterie._cluster.recipes.queues.items import ItemState
+from coterie._cluster.recipes.queues.scheduling import Backlog, Offer
 from coterie.client import Client
 from support.cluster.choosers import any_chooser_fixture  # noqa: F401 - a fixture
 from support.waiting import eventually
@@ -71,12 +72,12 @@ def numbers(start: int = 0) -> list[bytes]:
     return [b"%d" % number for number in range(start, COUNT)]
 
 
-def offer(client: Any, consumer: str, now: int = 0, *, isolates: bool = False) -> Offer:
-    return Offer.of(client._core.take_item(HOME, (consumer, now * 10**6, 9_500_000, 3, isolates), 30.0))
+def request(consumer: str, now: int = 0, *, isolates: bool = False) -> Any:
+    return consumer, 1, now * 10**6, 9_500_000, 3, isolates, False, b""
 
 
 def claim(client: Any, consumer: str) -> StoredItem | None:
-    return offer(client, consumer).item
+    return next(iter(Offer.of(client._core.exchange_items(HOME, [], request(consumer), 30.0)).taken), None)
 
 
 def die(jobs: Any, *items: Any) -> None:
@@ -100,29 +101,27 @@ def check_offer(client: Any, name: str, now: int, isolates: bool) -> bool:
     if isolates and any(item.tries >= 3 for item in own):
         free = [item for item in free if not item.consumer or item.tries != 2]
     first = next((item for item in free if item.due <= now), None)
-    answer = offer(client, name, now, isolates=isolates)
+    copy = Backlog(Layout("jobs"))
+    copy.add(client.kv.range(LIVE))
+    answer = Offer.of(client._core.exchange_items(HOME, [], request(name, now, isolates=isolates), 30.0))
     if name and name not in alive:
-        assert answer.kind == "expired"
+        assert answer.is_expired
     elif first is None:
-        assert (answer.kind, min(answer.due, 1e9)) == ("empty", min(due, 1e9))
+        assert (answer.is_empty, answer.taken, min(answer.due, 1e9)) == (True, [], min(due, 1e9))
     elif first.tries >= 3:
-        assert answer[:2] == ("exhausted", first)
+        assert answer.exhausted == [first]
         assert client._core.return_item(HOME, first.name, first.revision, b"why\n", True, 30.0)[0]
         assert client.kv[f"{HOME}failed/{first.name.decode()}"] == b"why\n" + first.value
         assert first.key not in client.kv
     else:
         changes = {"consumer": name} if name else {"consumer": "", "due": 9.5}
         expected = first._replace(tries=first.tries + 1, revision=entries.revision + 1, **changes)
-        assert answer[:2] == ("taken", expected)
+        assert answer.taken == [expected]
         assert not name or client.kv[expected.key] == expected.record()
-    # A copy takes the item of a dead consumer for due, as it was when that consumer took it.
-    if answer.kind != "expired" and all(item.due <= now for item in items if item.consumer):
-        copy = Backlog(LIVE.encode())
-        copy.consumers = alive
-        for item in items:
-            copy.store(item)
-        assert copy.first_free(1, now, name, 3 if isolates else None) == [first] * bool(first)
-    return answer.kind == "taken"
+    if not answer.is_expired:
+        chosen, exhausted, _ = copy.choose(request(name, now, isolates=isolates), {})
+        assert [each.item for each in chosen] + exhausted == [first] * bool(first)
+    return bool(answer.taken)
 
 
 @pytest.mark.slow
@@ -310,13 +309,13 @@ def test_a_claim_without_an_answer_strands_nothing_and_is_no_try(client: Client,
             for value in ("first", *range(COUNT)):
                 await jobs.put(str(value))
             await (await jobs.get()).done()
-            claim = web._core.take_item
+            claim = web._core.exchange_items
 
             async def without_answer(*arguments: Any) -> None:
                 assert await claim(*arguments)
                 raise asyncio.CancelledError
 
-            web._core.take_item = without_answer  # type: ignore[attr-defined]
+            web._core.exchange_items = without_answer  # type: ignore[attr-defined]
             with pytest.raises(asyncio.CancelledError):
                 await jobs.get()
             while not closes and any(

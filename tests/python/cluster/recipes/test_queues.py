@@ -326,9 +326,9 @@ def test_queues_that_nobody_refers_to_leave_nothing(
 def test_the_work_for_an_item_does_not_grow_with_the_waiting_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
     looks, ask = [0], QueueConsumer._ask
 
-    def counted(jobs: Any, consumer: str) -> Any:
+    def counted(*arguments: Any) -> Any:
         looks[0] += 1
-        return ask(jobs, consumer)
+        return ask(*arguments)
 
     async def main() -> None:
         async with coterie.aio.connect("memory:", timeout=30) as client:
@@ -526,8 +526,8 @@ def test_no_item_is_lost_when_consumers_are_killed_and_stopped(cluster: coterie.
 def test_a_consumer_that_is_interrupted_before_its_answer_can_still_take_the_item(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def interrupt(consumer: str) -> None:
-        ask(consumer)
+    def interrupt(*arguments: Any) -> None:
+        ask(*arguments)
         raise KeyboardInterrupt
 
     jobs = connect().queue("jobs", tries=1)

@@ -34,31 +34,47 @@ def clock(monkeypatch):
     return now
 
 
-def look(client):
-    return survey.QueueSurvey(context_of(client).core, KEYS, TIMEOUT)
+class WithoutIndex:
+    """A core that cannot count tasks, like that of etcd."""
+
+    def __init__(self, core):
+        self.range = core.range
+
+    def count_tasks(self, *_):
+        raise coterie.RequestError("this backend has no index")
+
+
+def age(client):
+    """Return the age of the oldest due item, on which the members and a scan must agree."""
+    core = context_of(client).core
+    indexed, scanned = (survey.QueueSurvey(it, KEYS, TIMEOUT) for it in (core, WithoutIndex(core)))
+    counts = indexed.count_tasks()
+    assert counts == scanned.count_tasks()
+    assert indexed.reads == 1
+    return survey.oldest_due_age(counts)
 
 
 def test_the_oldest_item_counts_whatever_its_priority_and_key(client, mails, clock):
-    assert look(client).oldest_due_age() == 0
+    assert age(client) == 0
     mails.put("old", priority=5, key="k")
     clock[0] += 10
     mails.put("urgent", priority=-1)
     clock[0] += 1
-    assert look(client).oldest_due_age() == 11
+    assert age(client) == 11
 
 
 def test_an_item_ages_from_the_end_of_its_delay_and_not_while_it_runs(client, mails, clock):
     mails.put("", delay=100)
     clock[0] += 99
-    assert look(client).oldest_due_age() == 0
+    assert age(client) == 0
     clock[0] += 4
-    assert look(client).oldest_due_age() == 3
+    assert age(client) == 3
     item = mails.get()
-    assert look(client).oldest_due_age() == 0
+    assert age(client) == 0
     item.give_back(delay=20)
-    assert look(client).oldest_due_age() == 0
+    assert age(client) == 0
     clock[0] += 27
-    assert look(client).oldest_due_age() == 7
+    assert age(client) == 7
 
 
 def test_a_job_whose_delay_is_ended_ages_from_then(client, clock):
@@ -68,11 +84,11 @@ def test_a_job_whose_delay_is_ended_ages_from_then(client, clock):
     clock[0] += 10
     store.rewrite_new(held)
     clock[0] += 2
-    assert look(client).oldest_due_age() == 2
+    assert age(client) == 2
     client.kv.put(held.key, held._replace(due=clock[0] + 100).record())
     store.make_due(StoredItem.of(client.kv.entry(held.key)))
     clock[0] += 3
-    assert look(client).oldest_due_age() == 3
+    assert age(client) == 3
 
 
 def test_the_item_of_a_dead_consumer_and_a_parked_item_are_due(client, mails, clock):
@@ -81,11 +97,10 @@ def test_the_item_of_a_dead_consumer_and_a_parked_item_are_due(client, mails, cl
     [item] = map(StoredItem.of, client.kv.range(KEYS.items))
     for state in (item._replace(consumer="dead", tries=1), item._replace(due=PARKED)):
         client.kv.put(item.key, state.record())
-        assert look(client).oldest_due_age() == 5
+        assert age(client) == 5
 
 
 def test_the_oldest_item_is_found_behind_many_that_wait_for_a_retry(client, mails, clock, monkeypatch):
-    monkeypatch.setattr(survey, "_CANDIDATES", 3, raising=False)
     monkeypatch.setattr(survey, "_PAGE", 4)
     for _ in range(10):
         mails.put("")
@@ -93,5 +108,5 @@ def test_the_oldest_item_is_found_behind_many_that_wait_for_a_retry(client, mail
     for _ in range(5):
         clock[0] += 1
         mails.put("")
-    assert look(client).oldest_due_age() == 4
-    assert look(client).oldest_due_age(time_limit=-1) is None
+    assert age(client) == 4
+    assert survey.QueueSurvey(WithoutIndex(context_of(client).core), KEYS, TIMEOUT).count_tasks(-1) is None

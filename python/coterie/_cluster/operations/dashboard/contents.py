@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import json
 import os
-import re
 from collections.abc import Callable
 from typing import Any
 from urllib.parse import quote, unquote_to_bytes
@@ -17,8 +15,8 @@ from coterie._cluster.client.keys import RECIPES, prefix_end
 from coterie._cluster.client.keyvalue_sync import KeyValue
 from coterie._cluster.client.rules import ROLES_KEY
 from coterie._cluster.client.values import Entry
-from coterie._cluster.recipes.queues.backlog import Layout
-from coterie._cluster.recipes.queues.survey import Consumer, QueueSurvey
+from coterie._cluster.recipes.queues.backlog import Layout, task_of
+from coterie._cluster.recipes.queues.survey import Consumer, QueueSurvey, oldest_due_age
 from coterie.exceptions import AuthError
 
 #: A JSON object for the page.
@@ -31,12 +29,8 @@ _CLIENTS = 1000
 _SHOWN = 200
 # The longest key that may be part of a URL, in bytes.
 _LINKED = 8192
-# Seconds that the search for the oldest due item of one queue may take.
+# Seconds that the search for the oldest due item of one queue may take, in a store that has no index.
 _SEARCH_MAX = 0.5
-# The start of an item that is a job of `coterie.tasks`, which is a higher layer. The group is the task's name in JSON.
-_JOB = re.compile(
-    rb'\{(?:"tagged": true, )?"task": "((?:[^"\\]|\\.)*?)(?: \(for workers [^"]*\))?", "args": '
-)
 # The readers and the writers of a read-write lock share one row.
 _KINDS = {"reader": "read-write lock", "writer": "read-write lock"}
 
@@ -80,13 +74,15 @@ class Contents:
 
         def describe(prefix: bytes) -> Row:
             row: Row = {it: self._count(prefix + parts[it]) for it in parts} | {"age": None}
+            if in_lines := self._count(prefix + b"live+/item/"):
+                row["backlog"] = (row["backlog"] or 0) + in_lines
             name = unquote_to_bytes(prefix.split(b"/")[2])
             survey = QueueSurvey(self._core, Layout(name.decode(errors="replace")), self._timeout)
             # The role may not allow the reads, and a program may have stored something else under these keys.
             with contextlib.suppress(AuthError, ValueError, LookupError, TypeError):
                 consumers = survey.consumers[: ROWS + 1 - len(workers)]
                 workers.extend({"queue": shown(name), **_worker(survey, it)} for it in consumers)
-                row["age"] = survey.oldest_due_age(_SEARCH_MAX)
+                row["age"] = oldest_due_age(survey.count_tasks(_SEARCH_MAX))
             self.requests += survey.reads
             self.commands += survey.commands
             return row
@@ -228,8 +224,7 @@ def _worker(survey: QueueSurvey, consumer: Consumer) -> Row:
         row["running"] = len(keys)
         for item in map(survey.item, keys[:_EXAMPLES]):
             if item is not None and item.consumer == consumer.id:
-                task = json.loads(b'"%b"' % job[1]) if (job := _JOB.match(item.value)) else ""
-                name = shown(task.encode(errors="backslashreplace"))
+                name = shown(task_of(item.value).encode(errors="backslashreplace"))
                 row["jobs"].append({"id": shown(item.name), "task": name, "try": item.tries})
     return row
 

@@ -1,30 +1,28 @@
-"""A queue's keys, items and retries, and a local copy for backends that cannot choose items. No I/O happens here."""
+"""A queue's keys, items and retries. No I/O happens here."""
 
 from __future__ import annotations
 
-import bisect
 import contextlib
 import functools
 import hashlib
 import json
 import operator
 import os
+import re
 import struct
 import time
 import uuid
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from datetime import timedelta
-from math import inf, isfinite
-from typing import NamedTuple, TypeVar
+from math import isfinite
+from typing import NamedTuple
+from urllib.parse import quote
 
 from coterie._cluster.client.arguments import refused, seconds, text, whole_number
-from coterie._cluster.client.cores import Compare, OfferKind, Step
+from coterie._cluster.client.cores import Compare, Step
 from coterie._cluster.client.keys import prefix_of
-from coterie._cluster.client.values import Entries, Entry, Event, RawEntry, RawEvent, Value
-from coterie._cluster.recipes.copies import View
+from coterie._cluster.client.values import RawEntry, RawEvent, Value
 from coterie.exceptions import QuotaError, RequestError
-
-_Row = TypeVar("_Row", "StoredItem", tuple[float, bytes])
 
 #: A request is limited to 1.5 MiB. A request that writes an item contains the value, several keys, and at most
 #: `REQUEST_OVERHEAD` other bytes.
@@ -32,10 +30,15 @@ REQUEST_MAX = 3 << 19
 REQUEST_OVERHEAD = 1024
 # The maximum length of a failure's reason, in characters.
 _REASON_MAX = 300
-#: The `due` of a job that `coterie.tasks` holds back for a rate limit or a pause: the year 3000.
+#: The `due` that workers of 0.10.0 give a job that waits for a pause or a rate limit. The scheduler takes it for due.
 PARKED = 32_503_680_000.0
 # The value of a ticket: when its item first became due, in seconds since 1970. These bytes sort as the times do.
 _TICKET = struct.Struct(">d")
+# The start of an item that is a job of `coterie.tasks`, as the scheduler reads it. Its groups are strings of JSON.
+_JOB = re.compile(
+    rb'\{(?:"tagged": true, )?"task": "((?:[^"\\]|\\.)*?)(?: \(for workers newer than 0\.9\.0\))?"'
+    rb'(?:, "line": "((?:[^"\\]|\\.)*)")?, "args": \['
+)
 
 
 def new_consumer_id(tries: int) -> str:
@@ -111,27 +114,21 @@ def _head_of(*fields: float | str) -> bytes:
     return json.dumps(dict(zip(_FIELDS, fields, strict=True))).encode() + b"\n"
 
 
-class Offer(NamedTuple):
-    """The answer to a request for an item."""
-
-    kind: OfferKind
-    item: StoredItem | None
-    #: If no item is free: when the next one is due, in seconds since 1970.
-    due: float
-    revision: int
-
-    @classmethod
-    def of(cls, answer: tuple[OfferKind, RawEntry | None, int | None, int]) -> Offer:
-        """Build an offer from the members' response."""
-        kind, entry, due, revision = answer
-        return cls(kind, entry and StoredItem.of(entry), inf if due is None else due / 1e6, revision)
-
-
 class Return(NamedTuple):
     """The state of an item after a try that did not finish it."""
 
     item: StoredItem
     has_failed: bool = False
+
+
+class At(NamedTuple):
+    """Stands for a delay that ends at a time. Items with the same time are due together, and so keep their order."""
+
+    #: Seconds since 1970.
+    time: float
+
+
+Delay = float | timedelta | At
 
 
 def checked_delay(name: str, value: float | timedelta) -> float:
@@ -141,15 +138,40 @@ def checked_delay(name: str, value: float | timedelta) -> float:
     return number
 
 
-def due_after(delay: float | timedelta) -> float:
+def due_after(delay: Delay) -> float:
     """Return the time at which an item with a delay may be taken."""
+    if isinstance(delay, At):
+        return delay.time if delay.time > time.time() else 0.0
     # Without a delay no time is stored, so that a consumer whose clock is behind need not wait.
     return time.time() + checked if (checked := checked_delay("delay", delay)) else 0.0
 
 
-def first_due(ticket: bytes) -> float:
-    """Return the time in the value of a ticket; 0 if release 0.9.0 or earlier has written it, and left it empty."""
-    return _TICKET.unpack(ticket)[0] if len(ticket) == _TICKET.size else 0.0
+def refused_ticket(ticket: bytes, due: float, reason: str) -> bytes:
+    """Return a ticket with the reason why a worker has given its item back until a time. The item keeps its age."""
+    first_due = ticket[: _TICKET.size] or _TICKET.pack(0)
+    return first_due + _TICKET.pack(due) + reason[:_REASON_MAX].encode(errors="backslashreplace")
+
+
+def refusal_in(ticket: bytes, item: StoredItem) -> str:
+    """Return the reason that `refused_ticket` has stored, unless the item has been taken since."""
+    due, reason = ticket[_TICKET.size : 2 * _TICKET.size], ticket[2 * _TICKET.size :]
+    return reason.decode(errors="replace") if due == _TICKET.pack(item.due) and not item.consumer else ""
+
+
+def task_of(value: bytes) -> str:
+    """Return the name of the task in the value of an item; an empty string if it is no job."""
+    return _json_text(job[1]) if (job := _JOB.match(value)) else ""
+
+
+def line_of(value: bytes) -> str | None:
+    """Return the line of the job in the value of an item, if it has one."""
+    return _json_text(job[2]) if (job := _JOB.match(value)) and job[2] is not None else None
+
+
+def _json_text(content: bytes) -> str:
+    with contextlib.suppress(ValueError):
+        return str(json.loads(b'"%b"' % content))
+    return ""
 
 
 def described(error: BaseException) -> str:
@@ -180,7 +202,7 @@ class Layout:
 
     def __init__(self, name: str) -> None:
         self.home = prefix_of("queue", name).encode()  # the name of `prefix` in pickles
-        #: `live` is the key prefix that consumers watch. It covers both item keys and consumer keys.
+        #: `live` covers the keys of consumers, and those of the items that have no line.
         self.live = self.prefix + b"live/"
         self.failed = self.prefix + b"failed/"
         self.items = self.live + b"item/"
@@ -198,16 +220,61 @@ class Layout:
         """The prefix of the items' tickets."""
         return self.home + b"ticket/"
 
+    @functools.cached_property
+    def item_prefixes(self) -> tuple[bytes, bytes]:
+        """The prefixes of ordinary items, and of jobs in lines. Consumers of 0.10.0 do not see the second."""
+        return self.items, self.home + b"live+/item/"
+
+    @property
+    def watched(self) -> bytes:
+        """The prefix of all items, consumers and profiles."""
+        return self.home + b"live"
+
+    @property
+    def pauses(self) -> bytes:
+        """The prefix of the keys that exist while tasks are paused."""
+        return self.home + b"paused/"
+
+    @functools.cached_property
+    def scheduled(self) -> tuple[bytes, ...]:
+        """The prefixes of the keys on which the scheduler's choice depends."""
+        return self.watched, self.pauses, self.tickets
+
+    def pause(self, task: str) -> bytes:
+        """Return the key that exists while a task is paused."""
+        return self.pauses + quote(task, safe="", errors="surrogatepass").encode()
+
+    def is_not_paused(self, task: str) -> Compare:
+        """Return the condition that a task is not paused."""
+        return "version", "==", self.pause(task), False, 0
+
+    def profile(self, consumer: str) -> bytes:
+        """Return the key with the tasks of a consumer that is a worker."""
+        return self.home + b"live+/worker/" + consumer.encode()
+
+    def guard(self, kind: str, name: str) -> bytes:
+        """Return the key that `choosers` writes to take a job of a line or a task."""
+        return self.home + b"guard/" + _digest(f"{kind}/{name}")
+
+    @property
+    def members_guard(self) -> bytes:
+        """The key that members write instead of those of `guard`."""
+        return self.home + b"guard/members"
+
+    def prefix_for(self, job: bytes) -> bytes:
+        """Return the prefix of the item of a job."""
+        return self.item_prefixes[line_of(job) is not None]
+
     def consumer(self, consumer: str) -> bytes:
         """Return the key that exists while a consumer lives."""
         return self.consumers + consumer.encode()
 
-    def group(self, key: str) -> bytes:
-        """Return the prefix shared by all items that were put with this `key` argument."""
-        return self.items + hashlib.sha256(text("key", key).encode()).hexdigest()[:32].encode()
+    def group(self, key: str, prefix: bytes = b"") -> bytes:
+        """Return the prefix shared by the items with this `key` argument, among the ordinary ones or under `prefix`."""
+        return (prefix or self.items) + _digest(text("key", key))
 
-    def new_item(self, value: Value, priority: int, delay: float | timedelta, group: bytes) -> StoredItem:
-        """Build an item from the arguments of `put`. `group` is empty if `put` was called without a key."""
+    def new_item(self, value: Value, priority: int, delay: Delay, group: bytes) -> StoredItem:
+        """Build an item from the arguments of `put`. Its key begins with `group`, by default that of ordinary items."""
         due = 0.0 if type(delay) is float and not delay else due_after(delay)
         if not isinstance(value, (str, bytes, bytearray, memoryview)):
             raise TypeError(
@@ -222,14 +289,35 @@ class Layout:
             )
         return item
 
+    def new_items(
+        self, values: Sequence[bytes], priority: int, delay: Delay, prefix: bytes
+    ) -> list[StoredItem]:
+        """Build items with ascending keys, which decide the order of those that one transaction adds."""
+        if not values:
+            return []
+        largest = self.new_item(max(values, key=len), priority, delay, prefix)  # checks the arguments for all
+        digits = os.urandom(16 * len(values)).hex().encode()
+        keys = sorted(prefix + digits[at : at + 32] for at in range(0, len(digits), 32))
+        priority, due = largest.priority, largest.due
+        return [
+            tuple.__new__(StoredItem, (priority, 0, key, 0, due, 0, "", value))
+            for key, value in zip(keys, values, strict=True)
+        ]
+
     def revived(self, failure: StoredItem) -> StoredItem:
         """Return a failed item with its tries reset, and a new key, so that it goes to the end of the queue."""
-        return failure._replace(key=_new_key(self.items + failure.name[:-32]), tries=0, consumer="", due=0.0)
+        key = _new_key(self.prefix_for(failure.value) + failure.name[:-32])
+        return failure._replace(key=key, tries=0, consumer="", due=0.0)
 
-    def addition(self, item: StoredItem) -> list[Step]:
-        """Return the steps that add an item and its ticket, a second key that `choosers` explains."""
-        ticket = _TICKET.pack(max(time.time(), item.due))
-        return [("put", item.key, item.record()), ("put", self.tickets + item.name, ticket)]
+    def addition(self, *items: StoredItem) -> list[Step]:
+        """Return the steps that add items, each with its ticket, a second key that `choosers` explains."""
+        now = time.time()
+        tickets = self.tickets
+        steps: list[Step] = []
+        for priority, _, key, _, due, tries, consumer, value in items:
+            steps.append(("put", key, _head_of(priority, due, tries, consumer) + value))
+            steps.append(("put", tickets + key.rpartition(b"/")[2], _TICKET.pack(max(now, due))))
+        return steps
 
     def revival(self, failure: StoredItem, item: StoredItem) -> list[Step]:
         """Return the steps that replace a failure with an item."""
@@ -243,15 +331,25 @@ class Layout:
         """Return the steps that delete an item and its ticket."""
         return [("delete", item.key, False), ("delete", self.tickets + item.name, False)]
 
-    def last_freeing(self, batch: list[RawEvent]) -> int:
-        """Return the revision of the last event in `batch` that may have freed an item, or 0.
+    def last_changes(self, batch: list[RawEvent]) -> tuple[int, int]:
+        """Return the revisions of the last event that may have freed an item, and of the last end of an item; or 0.
 
-        Such an event means that a consumer left, or that an item was added or given back.
+        An item may be free if a consumer left or a pause ended, or if an item was added or given back.
         """
+        ended_at = 0
         for is_put, (key, record, _, revision, _, _), _ in reversed(batch):
-            if not is_put if key.startswith(self.consumers) else is_put and _names_nobody(record):
-                return revision
-        return 0
+            if not key.startswith(self.item_prefixes):
+                if not is_put and key.startswith((self.consumers, self.pauses)):
+                    return revision, ended_at
+            elif not is_put:
+                ended_at = ended_at or revision
+            elif _names_nobody(record):
+                return revision, ended_at
+        return 0, ended_at
+
+
+def _digest(name: str) -> bytes:
+    return hashlib.sha256(name.encode(errors="surrogatepass")).hexdigest()[:32].encode()
 
 
 def _new_key(prefix: bytes) -> bytes:
@@ -274,87 +372,3 @@ def is_unwritable(item: StoredItem, error: RequestError) -> bool:
     """Return whether a write has failed because the store is full, or an earlier release's item is too large."""
     is_large = len(item.value) > REQUEST_MAX - REQUEST_OVERHEAD
     return isinstance(error, QuotaError) or (is_large and type(error) is RequestError)
-
-
-class Backlog(View):
-    """A copy of the items and the living consumers of a queue. It chooses by the same rules as `store/work.rs`."""
-
-    def __init__(self, prefix: bytes) -> None:
-        self._prefix = prefix
-        self.items: dict[bytes, StoredItem] = {}
-        self.consumers: set[str] = set()
-        #: The items whose ticket keys (see `choosers`) this consumer has deleted or found missing.
-        self.without_ticket: set[bytes] = set()
-        # Each item is in one of three collections: `_held` if it names a consumer, `_free` if it is due, and `_later`
-        # if it is not yet known to be due.
-        self._held: dict[bytes, StoredItem] = {}
-        self._free: list[StoredItem] = []
-        self._later: list[tuple[float, bytes]] = []
-
-    def install(self, entries: Entries) -> None:
-        self.consumers.clear()
-        for key in self.items.keys() - {entry.key for entry in entries}:
-            self._take_deletion(key)
-        # Process the oldest entries first, so that most items are inserted at the end of their list.
-        for entry in sorted(entries, key=lambda entry: entry.create_revision):
-            self._take_entry(entry)
-
-    def apply(self, events: list[Event]) -> None:
-        for kind, entry, _ in events:
-            if kind == "put":
-                self._take_entry(entry)
-            else:
-                self._take_deletion(entry.key)
-
-    def _take_entry(self, entry: Entry) -> None:
-        kind, _, name = entry.key[len(self._prefix) :].partition(b"/")
-        if kind == b"consumer":
-            self.consumers.add(name.decode())
-        elif (known := self.items.get(entry.key)) is None or known.revision < entry.mod_revision:
-            self.store(StoredItem.of(entry))
-
-    def _take_deletion(self, key: bytes) -> None:
-        self.remove(key)
-        self.consumers.discard(key.rpartition(b"/")[2].decode())
-        self.without_ticket.discard(key)
-
-    def store(self, item: StoredItem) -> None:
-        """Note the state of an item."""
-        self.remove(item.key)
-        self.items[item.key] = item
-        if item.consumer:
-            self._held[item.key] = item
-        elif item.due:
-            bisect.insort(self._later, (item.due, item.key))
-        else:
-            bisect.insort(self._free, item)
-
-    def remove(self, key: bytes) -> None:
-        """Forget an item, if it is known."""
-        if (item := self.items.pop(key, None)) is not None and self._held.pop(key, None) is None:
-            _discard(self._free, item)
-            _discard(self._later, (item.due, key))
-
-    def first_free(self, count: int, now: float, consumer: str, last_try: int | None) -> list[StoredItem]:
-        """Return up to `count` of the first free items, all of one priority.
-
-        While `consumer` holds an item on try number `last_try`, skip any item of a dead consumer whose next try would
-        also be number `last_try`.
-        """
-        while self._later and self._later[0][0] <= now:
-            bisect.insort(self._free, self.items[self._later.pop(0)[1]])
-        left = [item for item in self._held.values() if item.consumer not in self.consumers]
-        own = (item.tries for item in self._held.values() if item.consumer == consumer)
-        if left and last_try is not None and max(own, default=0) >= last_try:
-            left = [item for item in left if item.tries + 1 != last_try]
-        first = sorted(self._free[:count] + left)[:count]
-        return [item for item in first if item.priority == first[0].priority]
-
-    def next_due(self) -> float:
-        """Return when the next delayed item is due."""
-        return self._later[0][0] if self._later else inf
-
-
-def _discard(rows: list[_Row], row: _Row) -> None:
-    if rows[(at := bisect.bisect_left(rows, row)) : at + 1] == [row]:
-        del rows[at]

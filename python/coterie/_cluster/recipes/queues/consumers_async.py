@@ -29,12 +29,13 @@ from coterie._cluster.client.holds import checked_ttl
 from coterie._cluster.client.tasks import owner, sleep, try_spawn
 from coterie._cluster.recipes.copies import Uncopied, at_fork
 from coterie._cluster.recipes.followers_async import Source, persist
-from coterie._cluster.recipes.queues.backlog import Layout, Offer, Retries, Return, StoredItem, unchanged
-from coterie._cluster.recipes.queues.choosers_async import Chooser
+from coterie._cluster.recipes.queues.backlog import Layout, Retries, Return, StoredItem, unchanged
+from coterie._cluster.recipes.queues.choosers_async import Chooser, Done
 from coterie._cluster.recipes.queues.items import ItemsInProgress, Requests
 from coterie._cluster.recipes.queues.leases_async import ConsumerLease
 from coterie._cluster.recipes.queues.producers_async import check_usable
 from coterie._cluster.recipes.queues.reservations_async import Reservations
+from coterie._cluster.recipes.queues.scheduling import Offer, Profile
 from coterie._cluster.recipes.queues.watches_async import QueueWatch, announce
 from coterie.exceptions import (
     CoterieError,
@@ -53,8 +54,8 @@ _Item = TypeVar("_Item")
 
 #: The arguments `tries`, `ttl` and `retry_delays` of `Client.queue`.
 Settings = tuple[int, float, tuple[float, ...]]
-#: One client's consumers of one queue, keyed by their settings.
-Siblings = weakref.WeakValueDictionary[Settings, "QueueConsumer"]
+#: One client's consumers of one queue, keyed by their settings. Each that has a profile has a key of its own.
+Siblings = weakref.WeakValueDictionary[object, "QueueConsumer"]
 
 
 class State(enum.Enum):
@@ -74,18 +75,31 @@ class QueueConsumer(Uncopied):
     """The consumer behind a `WorkQueue`."""
 
     def __init__(
-        self, context: Context, name: str, settings: Settings, siblings: Siblings, source: Source | None
+        self,
+        context: Context,
+        name: str,
+        settings: Settings,
+        siblings: Siblings,
+        source: Source | None,
+        profile: Profile | None = None,
     ) -> None:
         tries, ttl, delays = settings
         self.context = context
         self.name = name
+        self.settings = settings
+        self._profile = profile or Profile()
         self.keys = Layout(name)
         self.retries = Retries(tries, delays)
         self._ttl = checked_ttl(ttl)
         self.siblings = siblings
         self.source = source
+        #: The consumers of workers that were opened from this one, and close with it. Each keeps its `base` alive.
+        self.derived = weakref.WeakSet[QueueConsumer]()
+        self.base: QueueConsumer | None = None
         #: Called with each item that this consumer moves to the failures although it has not tried it.
         self.on_exhausted: Callable[[StoredItem], None] = lambda _: None
+        #: Called with the tasks whose due jobs cannot start, and the reasons.
+        self.on_obstacles: Callable[[dict[str, str]], None] = lambda _: None
         self._create_parts()
         if source is not None:
             at_fork(self, QueueConsumer._start_over, context.core)
@@ -94,10 +108,10 @@ class QueueConsumer(Uncopied):
         """Create everything that belongs to one process and one event loop."""
         tries = self.retries.tries
         self.watch = QueueWatch(self.context, self.keys, self)
-        self.chooser = Chooser(self.context, self.keys, tries, self._ttl)
+        self.chooser = Chooser(self.context, self.keys, tries, self._ttl, self._profile)
         self.requests = Requests()
         self.in_progress = ItemsInProgress(tries)
-        self.lease = ConsumerLease(self.context, self.keys, tries, self._ttl)
+        self.lease = ConsumerLease(self.context, self.keys, tries, self._ttl, self._profile.stored)
         self.reservations = Reservations(self.context, self.chooser.members, self._ttl)
 
     def _start_over(self) -> None:
@@ -136,15 +150,15 @@ class QueueConsumer(Uncopied):
         try:
             while True:
                 try:
-                    offer = await self._take()
+                    offer = await self.take(1, owner())
                 except OUTAGES:
                     # Retry until the timeout. Otherwise a waiting `get` would fail if an item became due in an outage.
                     if self.state is State.NEW or time.monotonic() >= end:
                         raise
                     await sleep(_RETRY_INTERVAL)
                     continue
-                if offer.item is not None:
-                    return wrap(self, offer.item)
+                if offer.taken:
+                    return wrap(self, offer.taken[0])
                 if (left := end - time.monotonic()) > 0:
                     has_waited = True
                     await self.watch.await_item(offer, left)
@@ -155,17 +169,28 @@ class QueueConsumer(Uncopied):
             if has_waited:
                 self.watch.wake_next()
 
-    async def _take(self) -> Offer:
-        """Take the first free item, or learn that there is none."""
+    async def take(self, count: int, holder: object) -> Offer:
+        """Take up to `count` of the first free items for a thread or task, or learn that there is none."""
         while True:
-            consumer = await self.join()
-            offer = await self._request(consumer)
-            if offer.kind in ("taken", "empty"):
+            offer = await self._request(await self.join(), count, holder)
+            if offer.taken:
+                # Items without tries stay for a later call, because an error here would lose the taken ones.
+                return offer._replace(is_empty=False) if offer.exhausted else offer
+            for item in offer.exhausted:
+                await self._move_to_failures(item)
+            if offer.is_empty and not offer.exhausted:
                 return offer
-            if offer.item is None:
-                self.lease.note_expired(consumer)
-            else:
-                await self._move_to_failures(offer.item)
+
+    async def exchange(self, done: Sequence[Done], count: int, holder: object) -> Offer:
+        """Remove items that are done. Take up to `count` others, if that needs no further request."""
+        consumer = self.lease.valid_id()
+        if not (count and consumer and self.failure is None):
+            offer = (await self.chooser.current.exchange(done, consumer, 0))._replace(is_empty=False)
+        else:
+            offer = await self._request(consumer, count, holder, done)
+        removed = [item for (item, _), is_removed in zip(done, offer.finished, strict=True) if is_removed]
+        await self.forget(removed, offer.revision, frees_items=False)
+        return offer._replace(is_empty=False) if offer.exhausted else offer
 
     async def join(self) -> str:
         """Announce this consumer on first use or after a lost lease. Return its id, or "" if the store is full."""
@@ -178,19 +203,25 @@ class QueueConsumer(Uncopied):
                 await self.watch.follow()
             return self.lease.valid_id() or await self.lease.replace()
 
-    async def _request(self, consumer: str) -> Offer:
-        """Request an item, making sure that it is either recorded as in progress or given back."""
+    async def _request(self, consumer: str, count: int, holder: object, done: Sequence[Done] = ()) -> Offer:
+        """Request items, making sure that they are either recorded as in progress or given back."""
         # A lock would be too slow. Instead, `leave` waits for every request that got past the first check below.
         request = object()
         self.requests.open.add(request)
         try:
             self.watch.check()
-            offer = await self._ask(consumer)
+            if done:
+                offer = await self.chooser.current.exchange(done, consumer, count)
+            else:
+                offer = await self._ask(consumer, count, holder)
+            if done and self.failure is not None:  # the caller must still learn which items are removed
+                self.note_lost(request)
+                return offer._replace(taken=())
             self.watch.check()
-            if offer.kind == "taken" and offer.item is not None:
-                self.in_progress.add(offer.item, owner())
+            for item in offer.taken:
+                self.in_progress.add(item, holder)
                 if not consumer and self.chooser.current is self.chooser.members:
-                    self.reservations.add(offer.item, self.join)
+                    self.reservations.add(item, self.join)
         except (OverloadedError, UnavailableError):
             raise  # the request had no effect
         except BaseException:
@@ -198,6 +229,12 @@ class QueueConsumer(Uncopied):
             raise
         finally:
             self.requests.open.discard(request)
+        if offer.is_expired:
+            self.lease.note_expired(consumer)
+        if not consumer:
+            offer = offer.in_full_store(task for task, why in offer.obstacles.items() if why == "concurrency")
+        if offer.obstacles:
+            self.on_obstacles(offer.obstacles)
         return offer
 
     def note_lost(self, request: object) -> None:
@@ -206,12 +243,13 @@ class QueueConsumer(Uncopied):
         if not self.context.core.is_closed():
             try_spawn(persist, self._return_lost_items)
 
-    async def _ask(self, consumer: str) -> Offer:
+    async def _ask(self, consumer: str, count: int, holder: object) -> Offer:
         # An item may be on its last try because its previous consumer died. If `isolates` is true, a consumer
         # runs such items one at a time. Set it to false if the caller already holds an item on its last try,
         # or the caller would wait for itself.
-        isolates = not self.in_progress.has_last_try(owner())
-        return await self.chooser.take(consumer, self.watch, isolates=isolates)
+        # A worker's thread takes items for others, and so never waits for itself.
+        isolates = holder != owner() or not self.in_progress.has_last_try(holder)
+        return await self.chooser.take(consumer, count, self.watch, isolates=isolates)
 
     async def _move_to_failures(self, item: StoredItem) -> None:
         """Mark a free item that has no tries left as failed.
@@ -277,6 +315,9 @@ class QueueConsumer(Uncopied):
         # Other items may have been held back for an item on its last try (see `_ask`). They are free now.
         if frees_items or any(last_tries):
             announce(self.siblings, revision)
+        elif self._profile.stored and self.chooser.current is not self.chooser.members:
+            # The copy's next choice must know the end, for which a job may wait.
+            announce(self.siblings, revision, is_end=True)
         if self.state is State.CLOSED:
             # Ignore a failure to delete the consumer's key, because the items themselves are finished.
             with contextlib.suppress(CoterieError):
@@ -291,6 +332,8 @@ class QueueConsumer(Uncopied):
 
     async def close(self) -> None:
         """Take no more items. If some are in progress, the last `finish` leaves the queue."""
+        for consumer in [*self.derived]:
+            await consumer.close()
         name = f"the queue {self.name!r}"
         self.watch.stop(name)
         self.chooser.stop(name)

@@ -8,6 +8,7 @@ import time
 from math import inf
 
 from coterie._cluster.client.contexts_sync import Context
+from coterie._cluster.client.values import Entries
 from coterie._cluster.recipes.queues.backlog import Layout
 from coterie.exceptions import CompactedError, UnavailableError
 
@@ -17,7 +18,7 @@ def await_empty(context: Context, keys: Layout, timeout: float | None) -> bool:
     end = inf if timeout is None else time.monotonic() + timeout
     # Watch one item, not the whole queue. The keys are random, so about half of the others are finished before that
     # item, and a backlog costs a logarithmic number of requests.
-    entries = context.kv.range(keys.items, limit=1, keys_only=True)
+    entries = _any_item(context, keys)
     while entries:
         if (left := end - time.monotonic()) <= 0:
             return False
@@ -26,5 +27,14 @@ def await_empty(context: Context, keys: Layout, timeout: float | None) -> bool:
             watch.next(None if left == inf else left)
         # The loop needs no pause in an outage, because each failed read has waited for the client's timeout.
         with contextlib.suppress(UnavailableError):
-            entries = context.kv.range(keys.items, limit=1, keys_only=True)
+            entries = _any_item(context, keys)
     return True
+
+
+def _any_item(context: Context, keys: Layout) -> Entries:
+    """Return the first item; nothing if there was none at one revision."""
+    ordinary, in_lines = keys.item_prefixes
+    while True:
+        entries = context.kv.range(ordinary, limit=1, keys_only=True)
+        with contextlib.suppress(CompactedError):
+            return entries or context.kv.range(in_lines, limit=1, keys_only=True, revision=entries.revision)

@@ -16,11 +16,12 @@ from coterie.exceptions import QuotaError
 class ConsumerLease:
     """A consumer's id, and the lease that keeps the key of that id alive."""
 
-    def __init__(self, context: Context, keys: Layout, tries: int, ttl: float) -> None:
+    def __init__(self, context: Context, keys: Layout, tries: int, ttl: float, profile: bytes) -> None:
         self._context = context
         self._keys = keys
         self._tries = tries
         self._ttl = ttl
+        self._profile = profile
         #: The id that this consumer has last announced; "" if there is none, or the members have rejected it.
         self.id = ""
         self._lease: RecipeLease | None = None
@@ -49,6 +50,8 @@ class ConsumerLease:
         with contextlib.suppress(QuotaError):
             lease = await open_lease(RecipeLease, self._context.core, self._ttl, self._context.timeout)
             try:
+                if self._profile:  # first, because a consumer without one counts as knowing every task
+                    await lease.put_unique(self._keys.profile(consumer), self._profile)
                 await lease.put_unique(self._keys.consumer(consumer), Labels().new())
             except BaseException:
                 # The key may have been written. Remove it, or other consumers would consider this id alive.

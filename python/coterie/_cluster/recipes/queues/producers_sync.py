@@ -4,14 +4,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from datetime import timedelta
 
 from coterie._cluster.client.arguments import check_not_applying
 from coterie._cluster.client.contexts_sync import Context
 from coterie._cluster.client.cores import Compare, Step
 from coterie._cluster.client.leases_sync import NO_LEASES
 from coterie._cluster.client.values import Value
-from coterie._cluster.recipes.queues.backlog import Layout, StoredItem
+from coterie._cluster.recipes.queues.backlog import Delay, Layout, StoredItem
 from coterie._cluster.recipes.queues.watches_sync import Consumers, announce
 from coterie.exceptions import RequestError
 
@@ -37,22 +36,33 @@ class Producer:
         check_usable(self._context)
 
     def put(
-        self, value: Value, priority: int = 0, delay: float | timedelta = 0.0, key: str | None = None
+        self,
+        value: Value,
+        priority: int = 0,
+        delay: Delay = 0.0,
+        key: str | None = None,
+        prefix: bytes = b"",
     ) -> bytes:
-        """Add an item and return its name. If an item with the same `key` is waiting, return that item's name."""
+        """Add an item and return its key. If an item with the same `key` is waiting, return that item's key.
+
+        A job has the `prefix` that `Layout.prefix_for` returns.
+        """
         check_usable(self._context)
-        group = b"" if key is None else self._keys.group(key)
-        item = self._keys.new_item(value, priority, delay, group)
-        conditions: list[Compare] = []
+        keys = self._keys
+        item = keys.new_item(value, priority, delay, prefix if key is None else keys.group(key, prefix))
+        groups = (
+            [] if key is None else [keys.group(key, it) for it in (keys.item_prefixes if prefix else [b""])]
+        )
         while True:
-            if group:
+            conditions: list[Compare] = []
+            for group in groups:
                 others = self._kv.range(group)
                 for other in map(StoredItem.of, others):
                     if self._is_waiting(other):
-                        return other.name
-                conditions = [("mod_revision", "<", group, True, others.revision + 1)]
-            if self.add(conditions, self._keys.addition(item)):
-                return item.name
+                        return other.key
+                conditions.append(("mod_revision", "<", group, True, others.revision + 1))
+            if self.add(conditions, keys.addition(item)):
+                return item.key
 
     def add(self, conditions: Sequence[Compare], steps: Sequence[Step]) -> bool:
         """Run a transaction that adds an item, and return whether its conditions held."""

@@ -202,11 +202,11 @@ class WorkQueue(Uncopied, Closing):
             If an item with this key is already waiting, nothing is added. See "Avoiding duplicates" in :doc:`/objects`.
             The item of a consumer that has died counts as waiting, unless it was on its last try.
         """
-        note_enqueued(self._keys.items + await self._producer.put(value, priority, delay, key))
+        note_enqueued(await self._producer.put(value, priority, delay, key))
 
     async def qsize(self) -> int:
         """Return the number of items, including delayed items and items in progress."""
-        return await self._kv.count(self._keys.items)
+        return sum([await self._kv.count(prefix) for prefix in self._keys.item_prefixes])
 
     async def counts(self) -> dict[str, int]:
         """Return the numbers of waiting, running and failed items. Delayed items count as waiting.
@@ -234,7 +234,8 @@ class WorkQueue(Uncopied, Closing):
         except OverloadedError:
             raise
         except RequestError:
-            items = map(StoredItem.of, await self._kv.range(self._keys.items))
+            entries = await self._kv.range(self._keys.watched)
+            items = (StoredItem.of(it) for it in entries if it.key.startswith(self._keys.item_prefixes))
             running = sum(item.consumer in consumers for item in items)
         failed = await self._kv.count(self._keys.failed)
         return {"waiting": max(await self.qsize() - running, 0), "running": running, "failed": failed}

@@ -1,18 +1,23 @@
-"""What an operator asks of a queue: its consumers, their items, and how long the oldest due item has waited."""
+"""What an operator asks of a queue: its consumers, their items, and the counts of each task."""
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import time
 from collections.abc import Iterator
 from math import inf
 from typing import NamedTuple
 
-from coterie._cluster.client.cores import Core
+from coterie import _coterie
+from coterie._base.exports import public
+from coterie._cluster.client.cores import Core, CountsRow
 from coterie._cluster.client.holders import Label, read_label
 from coterie._cluster.client.keys import prefix_end
 from coterie._cluster.client.values import Entry
-from coterie._cluster.recipes.queues.backlog import PARKED, Layout, StoredItem, first_due
+from coterie._cluster.recipes.queues.backlog import Layout, StoredItem
+from coterie._cluster.recipes.queues.scheduling import Backlog, RateRule
+from coterie._cluster.recipes.rates import Rate, decision_of
 from coterie.exceptions import OverloadedError, RequestError, StoppedError
 
 _PAGE = 1024
@@ -24,6 +29,46 @@ class Consumer(NamedTuple):
     id: str
     #: Its process, and when it joined the queue. Consumers of release 0.9.0 and earlier store no label.
     label: Label | None
+
+
+@public("coterie.tasks")
+class TaskCounts(NamedTuple):
+    """The jobs of one task. Returned by `Tasks.counts`.
+
+    Attributes
+    ----------
+    waiting : int
+        The jobs that wait for a try, including delayed ones.
+    running : int
+        The jobs that workers hold.
+    failed : int
+        The jobs that have failed for good.
+    oldest_due_seconds : float or None
+        For how long the oldest waiting job has been due; 0 if none is. None if an earlier release has stored no time.
+    waits_for : dict
+        The number of waiting jobs for each reason. The others wait only for a free slot. The reasons are ``"paused"``,
+        ``"rate"``, ``"concurrency"``, ``"line"``, ``"delay"``, ``"no worker"`` if none knows the task, and
+        ``"refused"`` if a worker has given the job back because it cannot start it.
+    refusal : str
+        Why one of the refused jobs cannot start.
+
+    Examples
+    --------
+    >>> import coterie
+    >>> from coterie.tasks import Tasks
+    >>> with coterie.connect("memory:") as client:
+    ...     tasks = Tasks("numbers", client)
+    ...     job = tasks.task(abs).enqueue(-1)
+    ...     print(tasks.counts()["abs"].waits_for)
+    {'no worker': 1}
+    """
+
+    waiting: int
+    running: int
+    failed: int
+    oldest_due_seconds: float | None
+    waits_for: dict[str, int]
+    refusal: str
 
 
 class QueueSurvey:
@@ -69,7 +114,7 @@ class QueueSurvey:
         """Return the items of each consumer, oldest first. Without `held`, that reads the whole queue."""
         items: Iterator[StoredItem]
         if self.held is None:
-            items = map(StoredItem.of, self._read_all(self._keys.items))
+            items = (StoredItem.of(it) for each in self._keys.item_prefixes for it in self._read_all(each))
         else:
             items = filter(None, (self.item(key) for keys in self.held.values() for key in keys))
         result: dict[str, list[StoredItem]] = {consumer.id: [] for consumer in self.consumers}
@@ -83,32 +128,42 @@ class QueueSurvey:
         entry = self._core.entry(key, None, self._timeout)
         return None if entry is None else StoredItem.of(entry)
 
-    def oldest_due_age(self, time_limit: float = inf) -> float | None:
-        """Return for how many seconds the oldest waiting item has been due; 0 if none is due. Parked items count.
+    def count_tasks(self, time_limit: float = inf) -> dict[str, TaskCounts] | None:
+        """Return the counts of each task that has items or failures. Items that are no jobs have an empty name.
 
-        Return None if that is unknown: release 0.9.0 or earlier has added a due item, and so stored no time, or the
-        search has taken longer than `time_limit`.
+        Members answer from their index. Elsewhere, this reads the queue, and returns None after `time_limit` seconds.
         """
-        now = time.time()
-        end = time.monotonic() + time_limit
-        alive = {consumer.id for consumer in self.consumers}
-        oldest = now
-        for item, earliest in self._all_items():
-            if item.consumer not in alive:
-                oldest = min(oldest, earliest if item.due == PARKED else max(earliest, item.due))
-            if not oldest or time.monotonic() > end:
+        now = int(time.time() * 1e6)
+        self.reads += 1
+        try:
+            rows = self._core.count_tasks(self._keys.prefix, now, self._timeout)
+        except (OverloadedError, StoppedError):
+            raise
+        except RequestError:
+            if (backlog := self._copy(time.monotonic() + time_limit)) is None:
                 return None
-        return now - oldest
+            rows, rates = backlog.count(now, {})
+            if waits := {rate[0]: 0 for rate in set(rates) if self._is_used_up(rate)}:
+                rows, _ = backlog.count(now, {**waits})
+        return {row[0]: _counts_of(row, now) for row in rows}
 
-    def _all_items(self) -> Iterator[tuple[StoredItem, float]]:
-        """Yield the items that have a ticket, each with the time in it. Both are stored in the order of their names."""
-        tickets = self._read_all(self._keys.tickets)
-        name, value = b"", b""
-        for item in map(StoredItem.of, self._read_all(self._keys.items)):
-            while name < item.name and (ticket := next(tickets, None)) is not None:
-                name, value = ticket.key[len(self._keys.tickets) :], ticket.value
-            if name == item.name:
-                yield item, first_due(value)
+    def _copy(self, end: float) -> Backlog | None:
+        backlog = Backlog(self._keys)
+        for prefix in (*self._keys.scheduled, self._keys.failed):
+            for entry in self._read_all(prefix):
+                backlog.add([entry])
+                if time.monotonic() > end:
+                    return None
+        return backlog
+
+    def _is_used_up(self, rate: RateRule) -> bool:
+        key, n, per = rate
+        self.reads += 1
+        with contextlib.suppress(RequestError):  # the role may not allow the read
+            if (entry := self._core.entry(key, None, self._timeout)) is not None:
+                decision, _ = _coterie.rate_decide(entry[1], Rate(n, per), 0, time.time_ns() // 1_000_000)
+                return not decision_of(*decision).remaining
+        return False
 
     def _read_all(self, prefix: bytes) -> Iterator[Entry]:
         """Yield the entries with a prefix, holding only one page in memory."""
@@ -122,3 +177,26 @@ class QueueSurvey:
             if not more:
                 return
             start = page[-1][0] + b"\0"
+
+
+def oldest_due_age(counts: dict[str, TaskCounts] | None) -> float | None:
+    """Return for how many seconds the oldest item of all tasks has been due; 0 if none is, and None if that is unknown."""
+    if counts is None:
+        return None
+    ages = [each.oldest_due_seconds for each in counts.values()]
+    return None if None in ages else max(filter(None, ages), default=0.0)
+
+
+def _counts_of(row: CountsRow, now: int) -> TaskCounts:
+    _, ready, obstacle, in_line, delayed, running, failed, oldest, refused, refusal = row
+    # A refused job is delayed until workers look at it again, and then counts among the ready ones.
+    due_again = max(refused - delayed, 0)
+    reasons = {
+        obstacle or "": ready - due_again,
+        "line": in_line,
+        "delay": delayed - refused,
+        "refused": refused,
+    }
+    age = 0.0 if oldest is None else (now - oldest) / 1e6 if oldest else None
+    waits_for = {reason: count for reason, count in reasons.items() if reason and count > 0}
+    return TaskCounts(ready + in_line + delayed, running, failed, age, waits_for, refusal)

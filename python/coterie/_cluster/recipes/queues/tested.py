@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
-#: Each is called with the key of an item.
-enqueue_listeners: list[Callable[[bytes], None]] = []
+#: Each is called with the keys of items.
+enqueue_listeners: list[Callable[[Sequence[bytes]], None]] = []
 
 
-def note_enqueued(key: bytes) -> None:
-    """Tell the listeners of a job that this process has enqueued."""
+def note_enqueued(*keys: bytes) -> None:
+    """Tell the listeners of jobs that this process has enqueued."""
     for listener in enqueue_listeners:
-        listener(key)
+        listener(keys)

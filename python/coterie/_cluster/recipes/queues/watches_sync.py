@@ -14,7 +14,8 @@ from typing import Protocol
 from coterie._cluster.client.contexts_sync import Context
 from coterie._cluster.client.values import Entry, RawEvent
 from coterie._cluster.recipes.followers_sync import Follower
-from coterie._cluster.recipes.queues.backlog import Layout, Offer
+from coterie._cluster.recipes.queues.backlog import Layout
+from coterie._cluster.recipes.queues.scheduling import Offer
 from coterie.exceptions import CoterieError, StoppedError
 
 # A consumer stops watching if this many events arrive without it ever finding the queue empty.
@@ -49,18 +50,21 @@ class WatchState(enum.Enum):
 
 
 class QueueWatch(Follower):
-    """Wakes a consumer's waiting callers. Of the queue's events, it keeps only the revision `freed_at`."""
+    """Wakes a consumer's waiting callers. Of the queue's events, it keeps only two revisions."""
 
     lingers = True
 
     def __init__(self, context: Context, keys: Layout, consumer: _Consumer) -> None:
-        super().__init__(context, keys.live)
+        super().__init__(context, keys.watched)
         self._keys = keys
         # A weak reference avoids a cycle, so that an unused consumer is freed at once, and releases its lease.
         self._consumer = weakref.ref(consumer)
         self.state = WatchState.LISTENING
         #: The latest known revision that may have freed an item.
         self.freed_at = 0
+        # The latest known revision in which an item has ended, and whether a caller has waited for that.
+        self._ended_at = 0
+        self._awaits_end = False
         # The number of events since the queue was last found empty.
         self._events = 0
         # Whether the event reader may still see the end of the core watch that was used during a pause.
@@ -70,14 +74,23 @@ class QueueWatch(Follower):
         # The time at which a waiting caller will look for items that have become due.
         self._alarm = inf
 
+    @property
+    def changed_at(self) -> int:
+        """The latest known revision that may have let an item start."""
+        return max(self.freed_at, self._ended_at)
+
+    def is_current(self, offer: Offer) -> bool:
+        """Return whether no known change may have let an item start since `offer` reported that none could."""
+        return max(self.freed_at, self._ended_at if offer.awaits_end else 0) <= offer.revision
+
     # Waiting and waking
 
     def await_item(self, offer: Offer, timeout: float) -> None:
         """Wait until an item may have become free after `offer` reported that none was."""
         with self.changed:
             self.check()
-            self._listen(offer.revision)
-            if self.freed_at <= offer.revision:
+            self._listen(offer)
+            if self.is_current(offer):
                 with self._sleeping(timeout, offer.due) as wait:
                     self.changed.wait(wait)
 
@@ -86,6 +99,13 @@ class QueueWatch(Follower):
         with self.changed:
             self.freed_at = max(self.freed_at, revision)
             self.changed.notify()
+
+    def note_end(self, revision: int) -> None:
+        """Wake one waiting caller, if an item waits for the end of another."""
+        with self.changed:
+            self._ended_at = max(self._ended_at, revision)
+            if self._awaits_end:
+                self.changed.notify()
 
     def wake_next(self) -> None:
         """Pass a wake-up on. An event wakes only one caller, and only one has a timer for the next delayed item."""
@@ -119,16 +139,20 @@ class QueueWatch(Follower):
                 self.wake(entries.revision)
 
     def handle(self, batch: list[RawEvent] | None, failure: CoterieError | None) -> bool:
-        if batch is None and failure is None and self._has_resumed:  # only the replaced watch has ended
-            self._has_resumed = False
-            return True
+        if batch is None and failure is None:
+            with self.changed:
+                if self._has_resumed:  # only the replaced watch has ended
+                    self._has_resumed = False
+                    return True
         return super().handle(batch, failure)
 
     def _take_batch(self, batch: list[RawEvent]) -> None:
-        freed_at = self._keys.last_freeing(batch)
+        freed_at, ended_at = self._keys.last_changes(batch)
         with self.changed:
             if freed_at > self.freed_at:
                 self.wake(freed_at)
+            if ended_at:
+                self.note_end(ended_at)
             if self.state is WatchState.LISTENING:
                 self._events += len(batch)
                 if self._events > _EVENTS_MAX and not self._waiting:
@@ -140,11 +164,17 @@ class QueueWatch(Follower):
         self._replace_watch(revision, is_prefix=False)
         self.state = WatchState.PAUSED
 
-    def _listen(self, revision: int) -> None:
-        """Watch the queue, which had no free item at `revision`."""
-        if self.state is WatchState.PAUSED:
+    def _listen(self, offer: Offer) -> None:
+        """Watch the queue, which had no free item for `offer`."""
+        # An older offer of another caller must not end the wait for a newer one.
+        self._awaits_end = offer.awaits_end or (self._awaits_end and self._waiting > 0)
+        # Only a consumer that has met a pause needs more than the events of items, and gets those of results too.
+        is_too_narrow = self.prefix != self._keys.prefix and "paused" in offer.obstacles.values()
+        if is_too_narrow:
+            self.prefix = self._keys.prefix
+        if is_too_narrow or self.state is WatchState.PAUSED:
             self._has_resumed = True
-            self._replace_watch(revision, is_prefix=True)
+            self._replace_watch(offer.revision, is_prefix=True)
             self.state = WatchState.LISTENING
         self._events = 0
 
@@ -165,8 +195,8 @@ class QueueWatch(Follower):
             consumer.leave()
 
 
-def announce(siblings: Consumers, revision: int) -> None:
+def announce(siblings: Consumers, revision: int, *, is_end: bool = False) -> None:
     """Notify a client's consumers of a change before its event arrives, so that their next `get` sees it."""
     for reference in siblings.valuerefs():
         if (consumer := reference()) is not None and consumer.watch.has_started():
-            consumer.watch.wake(revision)
+            (consumer.watch.note_end if is_end else consumer.watch.wake)(revision)

@@ -39,13 +39,13 @@ _WRITES = frozenset(
         "compare_and_swap",
         "transaction",
         "limit_rate",
-        "take_item",
+        "exchange_items",
         "return_item",
     }
 )
 # The requests whose answers an asyncio task may get late. The others hand over something that a canceled task must give
 # back: a lock, an item of a queue, or the events of a watch.
-_DELAYABLE = (_WRITES - {"take_item"}) | {"get", "entry", "range", "time_to_live", "holder", "release"}
+_DELAYABLE = (_WRITES - {"exchange_items"}) | {"get", "entry", "range", "time_to_live", "holder", "release"}
 # The methods that neither wait nor send anything themselves.
 _LOCAL = frozenset({"trouble", "is_closed", "cork"})
 

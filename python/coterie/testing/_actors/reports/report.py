@@ -135,7 +135,9 @@ def _deed_of(event: Event) -> Deed | None:
         return None
     if event.is_internal:
         note = _recipe_note(name, outcome)
-        text = note.replace("took", "taken", 1) if name == "take_item" else f"run `{source_of(event.site)}`"
+        text = (
+            note.replace("took", "taken", 1) if name == "exchange_items" else f"run `{source_of(event.site)}`"
+        )
         return Deed(text, is_write=True) if note else None
     return _read_of(event) or _write_of(event)
 
@@ -203,8 +205,10 @@ def _sql_note(event: Event) -> str:
 
 def _recipe_note(name: str, outcome: Any) -> str:
     """Describe a request of a queue, a counter or another recipe, whose keys mean nothing to the user."""
-    if name == "take_item" and outcome and outcome[0] == "taken":
-        return f"took {shown(StoredItem.of(outcome[1]).value)}"
+    if name == "exchange_items" and outcome and outcome[1]:
+        return f"took {', '.join(shown(StoredItem.of(entry).value) for entry in outcome[1])}"
+    if name == "exchange_items" and outcome and any(outcome[0]):
+        return "the change is stored"
     is_stored = name in ("transaction", "return_item") and outcome and outcome[0]
     return "the change is stored" if is_stored else ""
 

@@ -15,6 +15,7 @@ settings = {"advertise": "127.0.0.1:0", "segment_bytes": 1 << 16, "timeout": 60}
 if sys.argv[3:]:
     settings["format_version"] = int(sys.argv[3])
 has_rate_limits = settings.get("format_version", 0) >= 10
+has_scheduler = settings.get("format_version", 0) >= 11
 NINETY_YEARS = 90 * 365 * 86400
 
 if kind == "cluster":
@@ -26,6 +27,15 @@ if kind == "cluster":
         if number == 0 and has_rate_limits:
             client.rate_limit("logins", 5, per=NINETY_YEARS).try_acquire("ann", 2)
     del client.kv["key/0"]
+    if has_scheduler:
+        from coterie.tasks import Tasks
+
+        # The log ends with commands that take jobs, charge a rate limit, and finish jobs. The line has one job left.
+        tasks = Tasks("shop", client, result_ttl=NINETY_YEARS)
+        call = tasks.task(abs, concurrency=1, rate=2, per=NINETY_YEARS)
+        jobs = call.options(line="ann").enqueue_many([(-1,), (-2,), (-3,)])
+        tasks.work(burst=True, fork=True)
+        client.kv["jobs"] = " ".join(job.id for job in jobs)
     if has_rate_limits:
         client.rate_limit("logins", 5, per=NINETY_YEARS).try_acquire("ann")
     lock = client.lock("door", ttl=3600)

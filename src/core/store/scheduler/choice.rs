@@ -1,0 +1,254 @@
+//! The questions that the scheduler answers: which items start next, and why the others wait.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, btree_set};
+use std::iter::Peekable;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::limits::Limits;
+use super::{
+    Item, Obstacle, Path, Place, RateRule, TakeRequest, TaskCounts, TaskItems, Time, WorkScheduler, keys,
+};
+use crate::store::Milliseconds;
+
+/// What a rate limit allows now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RateRoom {
+    /// This many starts, and more after this time.
+    Open(u64, Milliseconds),
+    /// Its key cannot be used.
+    Unusable,
+}
+
+impl RateRoom {
+    /// Any number of starts.
+    pub const UNLIMITED: Self = Self::Open(u64::MAX, 0);
+}
+
+/// The result of [`WorkScheduler::choose`]. Its other fields are those of [`WorkBatch`](super::WorkBatch).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct WorkChoice {
+    /// The items that may start together, in order.
+    pub items: Vec<ChosenItem>,
+    /// The paths of items that could start, but have used all their attempts.
+    pub exhausted: Vec<Arc<[u8]>>,
+    /// Whether no further item can start now.
+    pub is_empty: bool,
+    /// When an item may be able to start although no key changes.
+    pub due: Option<u64>,
+    /// Whether an item waits until another one has ended.
+    pub awaits_end: bool,
+    /// The tasks whose due items cannot start.
+    pub obstacles: Vec<(String, Obstacle)>,
+}
+
+/// An item that may start, and what that depends on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ChosenItem {
+    /// Its key, without the queue's prefix.
+    pub path: Arc<[u8]>,
+    /// Its task; empty if it is no job.
+    pub task: Arc<str>,
+    /// Its line.
+    pub line: Option<Box<str>>,
+    /// Whether its task has a limit on its concurrency.
+    pub has_concurrency: bool,
+    /// The rate limit that its start must be charged to.
+    pub rate: Option<RateRule>,
+}
+
+/// A task with items that this consumer may take, as far as its limits allow.
+struct Candidate<'a> {
+    task: &'a str,
+    ready: Peekable<btree_set::Iter<'a, Place>>,
+    /// How many more of its jobs may run.
+    slots: Option<u64>,
+    rate: Option<&'a RateRule>,
+}
+
+impl Candidate<'_> {
+    fn obstacle(&self, rooms: &BTreeMap<&Bytes, RateRoom>) -> Option<Obstacle> {
+        match self.rate.map(|rate| rooms[&rate.key]) {
+            _ if self.slots == Some(0) => Some(Obstacle::Concurrency),
+            Some(RateRoom::Unusable) => Some(Obstacle::RateKey),
+            Some(RateRoom::Open(0, _)) => Some(Obstacle::Rate),
+            _ => None,
+        }
+    }
+}
+
+impl WorkScheduler {
+    /// Returns the items that a consumer may take now. It changes no item: that is up to the caller.
+    ///
+    /// The choice ends with the item at which their values reach `bytes_max`. `room_of` looks at a rate limit.
+    pub fn choose(
+        &mut self,
+        request: &TakeRequest,
+        bytes_max: u64,
+        mut room_of: impl FnMut(&RateRule) -> RateRoom,
+    ) -> WorkChoice {
+        self.set_time(request.now);
+        let limits = match &request.profile {
+            None => Cow::Borrowed(&self.limits),
+            Some(own) => Cow::Owned(Limits::of(self.profiles.values().chain([own]))),
+        };
+        let mut choice = WorkChoice::default();
+        let mut candidates = self.candidates(request, &limits, &mut choice);
+        let mut rooms = BTreeMap::new();
+        for rate in candidates.iter().filter_map(|candidate| candidate.rate) {
+            rooms.entry(&rate.key).or_insert_with(|| room_of(rate));
+        }
+        let (mut bytes, mut has_last_try) = (0, None);
+        loop {
+            let open = candidates.iter_mut().filter(|candidate| candidate.obstacle(&rooms).is_none());
+            let firsts = open.filter_map(|candidate| Some((*candidate.ready.peek()?, candidate)));
+            let Some(((_, _, path), candidate)) = firsts.min_by_key(|(place, _)| *place) else { break };
+            if (choice.items.len() + choice.exhausted.len()) as u64 >= request.count || bytes >= bytes_max {
+                return choice;
+            }
+            candidate.ready.next();
+            let item = &self.items[path];
+            let next_try = u64::from(item.tries) + 1;
+            // One crash must not fail two items for good.
+            let is_suspect = request.isolates && item.consumer.is_some() && next_try == request.tries;
+            if is_suspect && *has_last_try.get_or_insert_with(|| self.has_last_try(request)) {
+                continue;
+            }
+            bytes += u64::from(item.bytes);
+            if next_try > request.tries {
+                choice.exhausted.push(path.clone());
+                continue;
+            }
+            if next_try == request.tries {
+                has_last_try = Some(true);
+            }
+            candidate.slots = candidate.slots.map(|slots| slots - 1);
+            if let Some(RateRoom::Open(room, _)) = candidate.rate.and_then(|rate| rooms.get_mut(&rate.key)) {
+                *room -= 1;
+            }
+            choice.items.push(chosen(path, item, candidate));
+        }
+        self.explain_rest(&mut candidates, &rooms, &mut choice);
+        choice
+    }
+
+    /// Returns the tasks whose ready items this consumer may take, and notes in `choice` what holds the others back.
+    fn candidates<'a>(
+        &'a self,
+        request: &TakeRequest,
+        limits: &'a Limits,
+        choice: &mut WorkChoice,
+    ) -> Vec<Candidate<'a>> {
+        let profile = request.profile.as_ref().or_else(|| self.profiles.get(&request.consumer[..]));
+        let mut candidates = Vec::new();
+        for (task, items) in &self.tasks {
+            choice.awaits_end |= items.in_line > 0;
+            if items.ready.is_empty() {
+                continue;
+            }
+            if self.is_paused(task) {
+                choice.obstacles.push((task.to_string(), Obstacle::Paused));
+            } else if profile.is_none_or(|profile| profile.knows(task)) {
+                let mut candidate = candidate(task, items, limits);
+                // Nobody can count the items of a consumer without an id as running.
+                candidate.slots =
+                    candidate.slots.map(|slots| if request.consumer.is_empty() { 0 } else { slots });
+                candidate.rate = candidate.rate.filter(|_| !request.ignores_rates);
+                candidates.push(candidate);
+            } else if !self.has_worker(task) {
+                choice.obstacles.push((task.to_string(), Obstacle::NoWorker));
+            }
+        }
+        candidates
+    }
+
+    /// Completes a choice after which no item can start.
+    fn explain_rest(
+        &self,
+        candidates: &mut [Candidate],
+        rooms: &BTreeMap<&Bytes, RateRoom>,
+        choice: &mut WorkChoice,
+    ) {
+        choice.is_empty = true;
+        choice.due = self.timed_after(self.now).next().map(|(due, _)| *due);
+        for candidate in candidates {
+            let Some(obstacle) = candidate.ready.peek().copied().and(candidate.obstacle(rooms)) else {
+                continue;
+            };
+            choice.obstacles.push((candidate.task.into(), obstacle));
+            choice.awaits_end |= obstacle == Obstacle::Concurrency;
+            if let (Obstacle::Rate, Some(RateRoom::Open(_, wait))) =
+                (obstacle, candidate.rate.map(|rate| rooms[&rate.key]))
+            {
+                let due = self.now.saturating_add(wait.saturating_mul(1000));
+                choice.due = Some(choice.due.map_or(due, |other| other.min(due)));
+            }
+        }
+    }
+
+    /// Returns the counts of each task that has items or failures, at the time `now`. It reads no item.
+    pub fn count(&mut self, now: Time, mut room_of: impl FnMut(&RateRule) -> RateRoom) -> Vec<TaskCounts> {
+        self.set_time(now);
+        let counts = self.tasks.iter().map(|(task, items)| {
+            let candidate = candidate(task, items, &self.limits);
+            let rooms = candidate.rate.map(|rate| (&rate.key, room_of(rate))).into_iter().collect();
+            let obstacle = match items.ready.is_empty() {
+                _ if self.is_paused(task) => Some(Obstacle::Paused),
+                true => None,
+                false if self.has_worker(task) => candidate.obstacle(&rooms),
+                false => Some(Obstacle::NoWorker),
+            };
+            let refusal =
+                items.refused.first().and_then(|path| self.ticket_of(path)?.refusal_of(&self.items[path]));
+            TaskCounts {
+                task: task.to_string(),
+                ready: items.ready.len() as u64,
+                obstacle,
+                in_line: items.in_line,
+                delayed: items.delayed,
+                running: items.running,
+                failed: items.failed,
+                oldest: self.oldest_due(items),
+                refused: items.refused.len() as u64,
+                refusal: refusal.unwrap_or_default().into(),
+            }
+        });
+        counts.collect()
+    }
+
+    fn oldest_due(&self, items: &TaskItems) -> Option<Time> {
+        let (since, _) = items.ages.first()?;
+        // The clock of a producer may be ahead, so a due item may seem to come from the future.
+        let has_due = *since <= self.now || !items.ready.is_empty() || items.in_line > 0;
+        has_due.then(|| self.now.min(*since))
+    }
+
+    fn is_paused(&self, task: &str) -> bool {
+        !self.paused.is_empty() && self.paused.contains(keys::quoted(task).as_bytes())
+    }
+
+    fn has_worker(&self, task: &str) -> bool {
+        self.consumers.iter().any(|id| self.profiles.get(id).is_none_or(|profile| profile.knows(task)))
+    }
+
+    fn has_last_try(&self, request: &TakeRequest) -> bool {
+        self.held_by(&request.consumer).any(|path| u64::from(self.items[path].tries) >= request.tries)
+    }
+}
+
+fn candidate<'a>(task: &'a str, items: &'a TaskItems, limits: &'a Limits) -> Candidate<'a> {
+    let slots = limits.concurrency(task).map(|limit| limit.saturating_sub(items.running));
+    Candidate { task, ready: items.ready.iter().peekable(), slots, rate: limits.rate(task) }
+}
+
+fn chosen(path: &Path, item: &Item, candidate: &Candidate) -> ChosenItem {
+    ChosenItem {
+        path: path.clone(),
+        task: item.task.clone(),
+        line: item.line.clone(),
+        has_concurrency: candidate.slots.is_some(),
+        rate: candidate.rate.cloned(),
+    }
+}

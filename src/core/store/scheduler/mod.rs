@@ -1,0 +1,325 @@
+//! The scheduler of a work queue: it decides which items may start.
+//!
+//! An item may start when it is due, its task is not paused, its task's rate and concurrency have room, it is first in
+//! its line, and the consumer knows its task. The first such item starts, by priority and then by age. Nothing of that
+//! is written into an item, so no item has to be woken up.
+//!
+//! The state is the queue's keys, which `keys.rs` describes. A [`WorkScheduler`] is an index of them. It is part of no
+//! snapshot, so its results must depend only on the keys and on the arguments, and never on earlier calls. Members keep
+//! one for each queue that is in use. On other stores, a client keeps one for its copy of the keys.
+//!
+//! ```
+//! use coterie_core::store::{QueueKey, RateRoom, WorkScheduler, TakeRequest};
+//!
+//! let mut scheduler = WorkScheduler::default();
+//! let header = r#"{"priority": 0, "due": 0.0, "tries": 0, "consumer": ""}"#;
+//! for (created, path) in [(1, "live+/item/b"), (2, "live+/item/a")] {
+//!     let value = format!("{header}\n{}", r#"{"task": "charge", "line": "ann", "args": []}"#);
+//!     scheduler.update(path.as_bytes(), Some(QueueKey { value: value.as_bytes(), created, version: 1 }));
+//! }
+//! let request = TakeRequest { count: 2, tries: 5, ..TakeRequest::default() };
+//! let choice = scheduler.choose(&request, u64::MAX, |_| RateRoom::UNLIMITED);
+//! assert_eq!(choice.items.iter().map(|item| &item.path[..]).collect::<Vec<_>>(), [b"live+/item/b"]);
+//! ```
+
+mod choice;
+pub(super) mod keys;
+mod limits;
+mod lines;
+mod messages;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+pub use choice::{ChosenItem, RateRoom, WorkChoice};
+pub use messages::{
+    Finish, KeptValue, Obstacle, Profile, RateRule, TakeRequest, TaskCounts, TaskRule, WorkBatch,
+};
+
+use super::Revision;
+use keys::{KeyKind, Ticket};
+use limits::Limits;
+use lines::Line;
+
+/// The key of an item, without the queue's prefix.
+type Path = Arc<[u8]>;
+/// The order of items: by priority, then by the revision of their creation, then by key.
+type Place = (i64, Revision, Path);
+/// Microseconds since 1970.
+type Time = u64;
+
+/// What the scheduler needs to know of a key.
+#[derive(Clone, Copy, Debug)]
+pub struct QueueKey<'a> {
+    /// The value.
+    pub value: &'a [u8],
+    /// The revision that created the key.
+    pub created: Revision,
+    /// How often the key was set since then, including that time.
+    pub version: u64,
+}
+
+/// The index of one queue; it decides which items may start.
+#[derive(Clone, Debug, Default)]
+pub struct WorkScheduler {
+    items: BTreeMap<Path, Item>,
+    /// By the names of their items.
+    tickets: BTreeMap<Box<[u8]>, Ticket>,
+    /// The task of each failed item, by its name.
+    failures: BTreeMap<Box<[u8]>, Arc<str>>,
+    paused: BTreeSet<Box<[u8]>>,
+    /// The ids of the living consumers.
+    consumers: BTreeSet<Box<[u8]>>,
+    profiles: BTreeMap<Box<[u8]>, Profile>,
+
+    // The rest is derived from the above and from `now`.
+    now: Time,
+    limits: Limits,
+    tasks: BTreeMap<Arc<str>, TaskItems>,
+    lines: BTreeMap<Box<str>, Line>,
+    /// The items that name a consumer, whether it lives or not.
+    held: BTreeMap<Box<[u8]>, BTreeSet<Path>>,
+    /// The items that have a time and are not running.
+    timed: BTreeSet<(Time, Path)>,
+}
+
+#[derive(Clone, Debug)]
+struct Item {
+    priority: i64,
+    created: Revision,
+    /// 0 for an item without a delay.
+    due: Time,
+    tries: u32,
+    /// The size of its value.
+    bytes: u32,
+    /// Whether it has ever been taken.
+    has_started: bool,
+    /// The consumer that took it last, unless it was given back.
+    consumer: Option<Box<[u8]>>,
+    /// Empty for an item that is no job.
+    task: Arc<str>,
+    line: Option<Box<str>>,
+}
+
+/// The items of one task.
+#[derive(Clone, Debug, Default)]
+struct TaskItems {
+    /// The items that nothing of their own holds back.
+    ready: BTreeSet<Place>,
+    /// The items that are not running, by the time since which they are or will be due.
+    ages: BTreeSet<(Time, Path)>,
+    /// The items that a worker has given back because it cannot start them.
+    refused: BTreeSet<Path>,
+    delayed: u64,
+    in_line: u64,
+    running: u64,
+    failed: u64,
+}
+
+impl WorkScheduler {
+    /// Notes the new state of a key, or its deletion. `path` is the key without the queue's prefix.
+    pub fn update(&mut self, path: &[u8], key: Option<QueueKey<'_>>) {
+        let Some((b"", kind, name)) = keys::classify(path) else { return };
+        match kind {
+            KeyKind::Item => self.update_item(path, key),
+            KeyKind::Ticket => self.update_ticket(name, key.map(|key| Ticket::parse(key.value))),
+            KeyKind::Failure => self.update_failure(name, key.map(|key| key.value)),
+            KeyKind::Consumer => self.update_consumer(name, key.is_some()),
+            KeyKind::Pause => {
+                // Two spellings of one name would each delete the other's entry, so names stay encoded.
+                if key.is_some() {
+                    self.paused.insert(name.into());
+                } else {
+                    self.paused.remove(name);
+                }
+            }
+            KeyKind::Profile => {
+                match key.and_then(|key| Profile::parse(key.value)) {
+                    Some(profile) => self.profiles.insert(name.into(), profile),
+                    None => self.profiles.remove(name),
+                };
+                self.limits = Limits::of(self.profiles.values());
+            }
+        }
+    }
+
+    /// Returns whether the queue has no items, failures or consumers.
+    pub fn is_unused(&self) -> bool {
+        self.tasks.is_empty() && self.consumers.is_empty()
+    }
+
+    /// Returns the paths of the items that name a consumer, in order.
+    pub fn held_by(&self, consumer: &[u8]) -> impl Iterator<Item = &[u8]> {
+        self.held.get(consumer).into_iter().flatten().map(|path| &path[..])
+    }
+
+    fn update_item(&mut self, path: &[u8], key: Option<QueueKey<'_>>) {
+        let known = self.items.get_key_value(path).map(|(path, _)| path.clone());
+        let new = key.and_then(|key| keys::parse_item(path, key, |task| self.task_name(task)));
+        if let Some(path) = &known {
+            self.change_line(path, false);
+        }
+        if let Some(item) = new {
+            let path = known.unwrap_or_else(|| path.into());
+            self.items.insert(path.clone(), item);
+            self.change_line(&path, true);
+        } else {
+            self.items.remove(path);
+        }
+    }
+
+    fn update_ticket(&mut self, name: &[u8], ticket: Option<Ticket>) {
+        let paths = keys::ITEM_PREFIXES.map(|prefix| [prefix, name].concat());
+        let paths: Vec<Path> =
+            paths.iter().filter_map(|path| Some(self.items.get_key_value(&path[..])?.0.clone())).collect();
+        for path in &paths {
+            self.change_line(path, false);
+        }
+        match ticket {
+            Some(ticket) => self.tickets.insert(name.into(), ticket),
+            None => self.tickets.remove(name),
+        };
+        for path in &paths {
+            self.change_line(path, true);
+        }
+    }
+
+    fn update_failure(&mut self, name: &[u8], value: Option<&[u8]>) {
+        if let Some(task) = self.failures.remove(name) {
+            self.change_task(&task, |items| items.failed -= 1);
+        }
+        if let Some(value) = value {
+            let task = self.task_name(&keys::task_of(value));
+            self.change_task(&task, |items| items.failed += 1);
+            self.failures.insert(name.into(), task);
+        }
+    }
+
+    fn update_consumer(&mut self, id: &[u8], is_alive: bool) {
+        let paths: Vec<Path> = self.held.get(id).into_iter().flatten().cloned().collect();
+        for path in &paths {
+            self.index(path, false);
+        }
+        if is_alive {
+            self.consumers.insert(id.into());
+        } else {
+            self.consumers.remove(id);
+        }
+        for path in &paths {
+            self.index(path, true);
+        }
+    }
+
+    /// Moves the index to another time. That may be an earlier one, because the clocks of consumers differ.
+    fn set_time(&mut self, now: Time) {
+        let (earlier, later) = (self.now.min(now), self.now.max(now));
+        let crossed = self.timed_after(earlier).take_while(|(due, _)| *due <= later);
+        let paths: Vec<Path> = crossed.map(|(_, path)| path.clone()).collect();
+        for path in &paths {
+            self.index(path, false);
+        }
+        self.now = now;
+        for path in &paths {
+            self.index(path, true);
+        }
+    }
+
+    fn timed_after(&self, time: Time) -> impl Iterator<Item = &(Time, Path)> {
+        time.checked_add(1).into_iter().flat_map(|start| self.timed.range((start, Path::default())..))
+    }
+
+    /// Adds an item to its line and to the index, or removes it from both. Another item may become first by that.
+    fn change_line(&mut self, path: &Path, is_added: bool) {
+        let item = &self.items[path];
+        let Some(name) = item.line.clone() else { return self.index(path, is_added) };
+        let position = Line::position(path, item, self.ticket_of(path).map_or(0, |ticket| ticket.first_due));
+        if !is_added {
+            self.index(path, false);
+        }
+        let line = self.lines.entry(name.clone()).or_default();
+        let old = line.first().cloned();
+        line.change(position, is_added);
+        let new = line.compute_first();
+        // An item is indexed by whether it is first, so it leaves the index before that changes.
+        let moved = [old.as_ref(), new.as_ref()].into_iter().flatten().filter(|each| *each != path);
+        let moved: Vec<Path> = moved.filter(|_| old != new).cloned().collect();
+        for each in &moved {
+            self.index(each, false);
+        }
+        match new {
+            Some(first) => self.lines.entry(name).or_default().set_first(first),
+            None => _ = self.lines.remove(&name),
+        }
+        for each in &moved {
+            self.index(each, true);
+        }
+        if is_added {
+            self.index(path, true);
+        }
+    }
+
+    /// Adds an item to all derived sets and counts except its line, or removes it.
+    fn index(&mut self, path: &Path, is_added: bool) {
+        let item = &self.items[path];
+        let is_running = item.consumer.as_ref().is_some_and(|id| self.consumers.contains(id));
+        let is_first = item.line.as_ref().is_none_or(|line| self.lines[line].first() == Some(path));
+        let ticket = self.ticket_of(path);
+        let is_refused = ticket.is_some_and(|ticket| ticket.refusal_of(item).is_some());
+        let first_due = ticket.map_or(0, |ticket| ticket.first_due);
+        let since = if is_refused { first_due } else { first_due.max(item.due) };
+        let (task, place, due) = (item.task.clone(), (item.priority, item.created, path.clone()), item.due);
+        if let Some(id) = &item.consumer {
+            let held = self.held.entry(id.clone()).or_default();
+            toggle(held, path.clone(), is_added);
+            if held.is_empty() {
+                self.held.remove(id);
+            }
+        }
+        if due > 0 && !is_running {
+            toggle(&mut self.timed, (due, path.clone()), is_added);
+        }
+        let is_delayed = due > self.now;
+        let count = |count: &mut u64| *count = if is_added { *count + 1 } else { *count - 1 };
+        self.change_task(&task, |items| {
+            if is_running {
+                return count(&mut items.running);
+            }
+            toggle(&mut items.ages, (since, path.clone()), is_added);
+            if is_refused {
+                toggle(&mut items.refused, path.clone(), is_added);
+            }
+            if is_delayed {
+                count(&mut items.delayed);
+            } else if is_first {
+                toggle(&mut items.ready, place, is_added);
+            } else {
+                count(&mut items.in_line);
+            }
+        });
+    }
+
+    fn change_task(&mut self, task: &Arc<str>, change: impl FnOnce(&mut TaskItems)) {
+        let items = self.tasks.entry(task.clone()).or_default();
+        change(items);
+        if items.ages.is_empty() && items.running == 0 && items.failed == 0 {
+            self.tasks.remove(task);
+        }
+    }
+
+    /// Returns a task's name, in the memory that its other items use.
+    fn task_name(&self, task: &str) -> Arc<str> {
+        self.tasks.get_key_value(task).map_or_else(|| task.into(), |(name, _)| name.clone())
+    }
+
+    fn ticket_of(&self, path: &[u8]) -> Option<&Ticket> {
+        self.tickets.get(keys::name_of(path))
+    }
+}
+
+fn toggle<T: Ord>(set: &mut BTreeSet<T>, value: T, is_added: bool) {
+    if is_added {
+        set.insert(value);
+    } else {
+        set.remove(&value);
+    }
+}

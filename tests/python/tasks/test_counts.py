@@ -1,0 +1,109 @@
+"""Python, the commands and a burst say why jobs wait."""
+
+import json
+import logging
+import subprocess
+import sys
+import time
+
+import pytest
+
+import coterie
+from coterie._cluster.recipes.queues.backlog import PARKED, StoredItem
+from coterie.tasks import TaskCounts, Tasks
+from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
+from support.waiting import TIMEOUT, eventually
+
+
+@pytest.fixture
+def tasks():
+    with coterie.connect("memory:", timeout=30) as client:
+        yield Tasks("shop", client)
+
+
+def test_counts_tell_the_states_and_the_reasons(tasks, monkeypatch):
+    now = float(int(time.time()))
+    monkeypatch.setattr(time, "time", lambda: now)
+    call = tasks.task(abs, tries=1)
+    call.enqueue("text")
+    tasks.drain()
+    call.options(line="ann").enqueue_many(zip(range(3)))
+    call.options(delay=60).enqueue(1)
+    now += 7
+    assert tasks.counts() == {"abs": TaskCounts(4, 0, 1, 7, {"no worker": 1, "line": 2, "delay": 1}, "")}
+    with tasks.queue.get(timeout=0):
+        assert tasks.counts()["abs"][:5] == (3, 1, 1, 7, {"line": 2, "delay": 1})
+    call.pause()
+    assert tasks.counts()["abs"].waits_for == {"paused": 1, "line": 1, "delay": 1}
+
+
+def test_a_job_with_other_arguments_keeps_its_age_and_shows_the_reason(tasks, monkeypatch):
+    Tasks("shop", tasks.client).task(divmod, name="call").enqueue(1, 2)
+    before = time.time()
+    tasks.task(abs, name="call")
+    tasks.drain()
+    waited = time.time() - before
+    counts = tasks.counts()["call"]
+    assert (counts.waits_for, counts.oldest_due_seconds >= waited) == ({"refused": 1}, True)
+    assert "takes other arguments" in counts.refusal
+    monkeypatch.setattr(time, "time", lambda: before + 3600)
+    assert tasks.counts()["call"].waits_for == {"refused": 1}
+
+
+def test_a_burst_says_which_jobs_it_leaves(tasks, caplog):
+    paused = tasks.task(abs)
+    paused.pause()
+    paused.enqueue_many(zip(range(3)))
+    with caplog.at_level(logging.INFO, "coterie.tasks"):
+        tasks.work(burst=True)
+    assert "the burst leaves jobs of abs: 3 waiting (3 paused)" in caplog.messages
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_a_real_burst_names_a_rate_limit_and_an_unknown_task(shop):
+    shop.write("tasks.task(abs, rate=2, per=3600)")
+    for task in ("abs",) * 5 + ("renamed",):
+        shop.enqueue(task, 1)
+    shop.burst()
+    assert "leaves jobs of abs: 3 waiting (3 held back by the rate limit)" in shop.read("log")
+    assert "leaves jobs of renamed: 1 waiting (1 unknown to all workers)" in shop.read("log")
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_the_commands_need_only_the_name_of_the_queue(shop):
+    def command(*words):
+        line = [sys.executable, "-m", "coterie", *words, "--queue", "shop", "--url", shop.member.url]
+        return subprocess.run(line, capture_output=True, text=True, check=True).stdout
+
+    shop.write("tasks.task(abs)")
+    job = shop.enqueue("renamed", 1)
+    shop.enqueue("abs", 1, 2)
+    shop.start()
+    eventually(lambda: "no registered task is named 'renamed'" in shop.read("log"))
+    assert "renamed: 1 waiting (1 unknown to all workers), 0 running, 0 failed; the oldest" in command(
+        "workers"
+    )
+    assert json.loads(command("workers", "--json"))["tasks"]["renamed"]["waits_for"] == {"no worker": 1}
+    assert f"{job.id} renamed(1) waits for try 1, unknown to all workers" in command(
+        "jobs", "--status=waiting"
+    )
+    eventually(lambda: "takes other arguments" in command("jobs", "--status=waiting"))
+    assert command("jobs", "--task=renamed", "--pause") == "paused renamed\n"
+    assert shop.tasks.counts()["renamed"].waits_for == {"paused": 1}
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_a_parked_job_runs_and_a_later_worker_deletes_its_index(shop):
+    shop.write("tasks.task(abs)")
+    job = shop.enqueue("abs", -1)
+    kv = shop.member.kv
+    [item] = map(StoredItem.of, kv.range("coterie/queue/shop/live/item/"))
+    kv[item.key] = item._replace(due=PARKED).record()
+    kv[entry := "coterie/queue/shop/parked/abs/0"] = item.name
+    shop.burst()
+    assert job.result(TIMEOUT) == 1
+    shop.burst()
+    assert entry not in kv
