@@ -48,6 +48,8 @@ CONTESTANTS = PEERS | OURS
 BACKLOG_SLOTS = 8
 WAITING_JOBS = 500
 WAIT = 0.2
+#: Each job appends the time of its end to the file `ends`, in a line of this length.
+LINE_BYTES = 18
 
 
 def main() -> None:
@@ -113,14 +115,14 @@ def enqueue(name: str, count: int, seconds: float) -> float:
 
 def clear_backlog(name: str, count: int) -> float:
     """Run the waiting jobs, and return how many in each second. The first third covers the worker's start."""
-    with worker(name, BACKLOG_SLOTS):
+    with worker(CONTESTANTS[name][1], BACKLOG_SLOTS):
         ends = await_ends(count)[count // 3 :]
     return len(ends) / (ends[-1] - ends[0])
 
 
 def run_waiting_jobs(name: str) -> tuple[float, int]:
     """Return the jobs in each second from the first enqueue to the last end, and the worker's bytes."""
-    with worker(name, WAITING_JOBS) as process:
+    with worker(CONTESTANTS[name][1], WAITING_JOBS) as process:
         enqueue(name, 1, WAIT)
         await_ends(1)
         start = time.time()
@@ -132,7 +134,7 @@ def run_waiting_jobs(name: str) -> tuple[float, int]:
 def await_ends(count: int) -> list[float]:
     """Wait until so many jobs have ended, and return their times."""
     deadline = time.monotonic() + 300
-    while Path("ends").stat().st_size < count * sys.modules["jobs"].LINE_BYTES:
+    while Path("ends").stat().st_size < count * LINE_BYTES:
         assert time.monotonic() < deadline, Path("log").read_text()[-3000:]
         time.sleep(0.02)
     times = sorted(map(float, Path("ends").read_text().split()))
@@ -141,8 +143,8 @@ def await_ends(count: int) -> list[float]:
 
 
 @contextlib.contextmanager
-def worker(name: str, slots: int) -> Iterator[psutil.Process]:
-    command = [sys.executable, "-m", *CONTESTANTS[name][1].format(slots=slots).split()]
+def worker(arguments: str, slots: int) -> Iterator[psutil.Process]:
+    command = [sys.executable, "-m", *arguments.format(slots=slots).split()]
     environment = os.environ | {"BENCH_SLOTS": str(slots)}
     with Path("log").open("w") as log:
         process = psutil.Popen(command, env=environment, stdout=log, stderr=subprocess.STDOUT)

@@ -35,6 +35,7 @@ TABLES = {
     "recipes": "bench_kit.py --only object,read,mirror,queue,transaction",
     "objects": "bench_objects.py",
     "tasks": "bench_tasks.py",
+    "backlogs": "bench_backlogs.py",
     "rate limits": "bench_rate_limits.py",
     "local": "bench_local.py",
     "backends": "bench_backends.py",

@@ -1,14 +1,16 @@
-"""The jobs of `bench_tasks.py`. Each module `with_NAME` gives them to one library, and has a function `enqueue`."""
+"""The jobs of `bench_tasks.py` and `bench_backlogs.py`.
+
+Each module `with_NAME` gives them to one library. It has a function `enqueue` for the first, or `fill` for the second.
+"""
 
 import asyncio
 import logging
 import os
 import time
+from collections.abc import Awaitable, Callable
 
 REDIS_PORT = int(os.environ["BENCH_REDIS_PORT"])
 SLOTS = int(os.environ.get("BENCH_SLOTS", "1"))
-#: Each job appends the time of its end to the file `ends`, in a line of this length.
-LINE_BYTES = 18
 
 logging.disable(logging.INFO)  # some libraries would log each job
 _ends = os.open("ends", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
@@ -26,3 +28,12 @@ async def suspend(seconds: float) -> int:
     if seconds:
         await asyncio.sleep(seconds)
     return block(0)
+
+
+async def time_enqueues(count: int, enqueue: Callable[[int], Awaitable[object]]) -> None:
+    """Enqueue jobs in calls of up to 1,000, and print the seconds that all but the first, which connects, have taken."""
+    await enqueue(1)
+    start = time.perf_counter()
+    for done in range(1, count, 1000):
+        await enqueue(min(1000, count - done))
+    print(time.perf_counter() - start)

@@ -11,3 +11,7 @@ suspend = tasks.task(jobs.suspend)
 
 def enqueue(seconds: float) -> None:
     (suspend if seconds else block).enqueue(seconds)
+
+
+async def fill(count: int) -> None:
+    await jobs.time_enqueues(count, lambda size: suspend.aenqueue_many([(0,)] * size))
