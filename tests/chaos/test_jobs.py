@@ -15,30 +15,12 @@ import pytest
 import coterie
 from coterie._cluster.client.cores import OUTAGES
 from coterie.tasks import Tasks
+from support.programs import read_program
 
 JOBS = int(os.environ.get("COTERIE_CHAOS_JOBS", "100000"))
 LINE_LENGTH = 20
 CONCURRENCY = 3
 RATE = 200
-SHOP = f"""
-import asyncio, os, time
-from coterie.tasks import Tasks
-
-tasks = Tasks("shop", ttl=5, tries=100)
-log = os.open("runs", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
-
-def register(name, **limits):
-    @tasks.task(name=name, **limits)
-    async def run(line, number):
-        start = time.monotonic()
-        await asyncio.sleep(0.001)
-        os.write(log, f"{{name}} {{line}} {{number}} {{start}} {{time.monotonic()}}\\n".encode())
-
-register("free")
-register("paused")
-register("narrow", concurrency={CONCURRENCY})
-register("limited", rate={RATE}, per=1)
-"""
 
 
 class Run(NamedTuple):
@@ -77,12 +59,13 @@ def read_runs(path):
 
 @pytest.mark.timeout(900)
 def test_no_job_is_lost_and_no_rule_is_broken(tmp_path):
-    (tmp_path / "shop.py").write_text(SHOP)
+    (tmp_path / "shop.py").write_text(read_program(__file__, "limited_jobs.py"))
     pauses = []
     with coterie.Cluster(3, processes=True) as cluster, contextlib.ExitStack() as stack:
         tasks = Tasks("shop", stack.enter_context(cluster.connect(timeout=30)))
         paused = enqueue(tasks)
         variables = os.environ | {"COTERIE_URL": cluster.url, "COTERIE_SECRET": cluster.secret.decode()}
+        variables |= {"CONCURRENCY": str(CONCURRENCY), "RATE": str(RATE)}
 
         def start_worker():
             command = [
