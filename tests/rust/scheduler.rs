@@ -6,7 +6,7 @@ use bytes::Bytes;
 use coterie_core::base::wire::Encode;
 use coterie_core::replica::StateMachine as _;
 use coterie_core::store::{
-    CommandOutcome, Deferrable, Finish, KeptValue, KeyEntry, Obstacle, Profile, Put, RateRule,
+    CommandOutcome, Deferrable, Finish, JobLinks, KeptValue, KeyEntry, Obstacle, Profile, Put, RateRule,
     SCHEDULER_FROM, Store, StoreCommand, StoreLimits, StoreQuery, StoreRefusal, TakeRequest, TaskCounts,
     TaskRule, WorkBatch,
 };
@@ -94,6 +94,7 @@ fn the_encoding_of_format_11_is_unchanged() {
         ready: 1,
         obstacle: Some(Obstacle::Paused),
         in_line: 2,
+        blocked: 8,
         delayed: 3,
         running: 4,
         failed: 5,
@@ -101,12 +102,16 @@ fn the_encoding_of_format_11_is_unchanged() {
         refused: 7,
         refusal: "why".into(),
     };
+    let (dependents, revivable) = (vec![bytes("b")], vec![bytes("c")]);
+    let links = JobLinks { dependents, revivable, has_others: true, waits_for_itself: false };
     let written = serde_json::json!({
         "profile": hexadecimal(&profile().to_bytes()),
         "command": hexadecimal(&command.to_bytes()),
         "answer": hexadecimal(&reply(&mut store, command).to_bytes()),
         "query": hexadecimal(&StoreQuery::Tasks { queue: bytes("q/"), now: 5 }.to_bytes()),
         "counts": hexadecimal(&CommandOutcome::Tasks(vec![counts]).to_bytes()),
+        "links query": hexadecimal(&StoreQuery::Links { queue: bytes("q/"), name: bytes("a") }.to_bytes()),
+        "links": hexadecimal(&CommandOutcome::Links(links).to_bytes()),
     });
     let pinned: serde_json::Value =
         serde_json::from_str(include_str!("../data/store-v11.json")).expect("JSON");

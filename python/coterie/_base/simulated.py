@@ -24,7 +24,7 @@ class SimulatedProcess(Protocol):
     ) -> _T:
         """Return a new client of the simulated cluster."""
 
-    def alarm(self, seconds: float, error: Exception) -> AbstractContextManager[None]:
+    def alarm(self, seconds: float, error: BaseException) -> AbstractContextManager[None]:
         """Raise `error` in a ``with`` block after some simulated seconds."""
 
     def note(self, text: str) -> None:

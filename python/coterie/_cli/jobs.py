@@ -16,8 +16,9 @@ from coterie._cli.worker import add_module, open_stores
 from coterie._cluster.recipes.queues.backlog import PARKED, StoredItem, line_of, refusal_in, unchanged
 from coterie._cluster.recipes.queues.survey import TaskCounts
 from coterie.exceptions import ConfigError, TaskError
-from coterie.tasks._api import Job, call_of, failures_of
 from coterie.tasks._counts import count_tasks, paused_tasks
+from coterie.tasks._jobs import Job
+from coterie.tasks._records import call_of, failures_of
 from coterie.tasks._store import JobStore
 from coterie.tasks._values import with_tags
 
@@ -140,8 +141,8 @@ def _read_live_jobs(store: JobStore, status: str) -> list[_Row]:
     rows = []
     for item in items:
         if (store.keys.consumer(item.consumer) in consumers) == (status == "running"):
-            task, args, kwargs = call_of(item)
-            is_delayed = item.due not in (0, PARKED)
+            task, args, kwargs = call_of(item.value, store.job)
+            is_delayed = item.delayed_until is not None
             due = datetime.fromtimestamp(item.due, UTC).isoformat(timespec="seconds") if is_delayed else None
             id = store.public_id(item.name.decode())
             rows.append(
@@ -209,7 +210,7 @@ def _change_job(store: JobStore, name: str, args: argparse.Namespace) -> bool:
         return Job(store, name).retry()
     if args.status == "waiting":
         return Job(store, name).cancel()
-    status, _, failure, *_ = store.read(name)
+    _, status, _, failure, *_ = store.read(name)
     if failure is None or status != "failed":
         return False
     return store.commit([unchanged(failure)], store.keys.discarding(failure))[0]

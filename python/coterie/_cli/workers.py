@@ -12,8 +12,8 @@ from coterie._cli.keys import escaped
 from coterie._cli.worker import add_module, open_stores
 from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.client.holders import Label
+from coterie._cluster.recipes.queues.backlog import task_of
 from coterie._cluster.recipes.queues.survey import QueueSurvey, TaskCounts, oldest_due_age
-from coterie.tasks._api import call_of
 from coterie.tasks._counts import describe_waiting, paused_tasks
 from coterie.tasks._store import JobStore
 
@@ -61,7 +61,7 @@ def _read_queue(store: JobStore) -> _Row:
     workers = []
     for id, label in survey.consumers:
         jobs = [
-            {"id": store.public_id(item.name.decode()), "task": call_of(item)[0], "try": item.tries}
+            {"id": store.public_id(item.name.decode()), "task": task_of(item.value), "try": item.tries}
             for item in items[id]
         ]
         process = dict.fromkeys(Label._fields) if label is None else label._asdict()

@@ -1,11 +1,15 @@
 """Background tasks: `Tasks` registers functions, `Task.enqueue` returns a `Job`, and `coterie worker` runs it."""
 
 # `_store` has `JobStore`: the registered functions, and the keys of their jobs.
+# A program's process: `_batches` turns calls into `_new_jobs`, which `_enqueuing` stores. `_steering` cancels and retries
+# jobs, and `_records` reads what is known of them.
 # The worker's process: `_worker` has a thread for each process, which `_processes` starts and watches by a `_plans.Plan`.
 # `_dispatching` takes the jobs for their slots. `_settling` begins each try and stores its end, of which `_events` tells
 # the log and `_metrics`. `_schedules` enqueues periodic jobs.
+# `_chores` reads the results that a job needs, or ends it unrun, and `_endings` has the transactions for such ends.
 # The store's scheduler decides which jobs may start, and `_counts` tells why the others wait.
 # A job's process: `_child` is its main function, `_shared_child` fills several slots, and `_running` calls hooks and task.
+# `_current` is what the task sees of its try.
 # `_protocol` has the messages between the two.
 # `_draining` runs jobs in the process of a test. `_framework` has what workers and drains do for Django, and the modules
 # `_django…` are the backend for `django.tasks`.
@@ -19,16 +23,34 @@
 # - To *drain* is to run all jobs in the calling process, without waiting for their delays.
 # - A *turn* is a rate limit's permission to start one try.
 # - A *line* is a name. The jobs that have the same line run one at a time, and in order.
+# - A *dependent* is a job that needs the result of another. A *child* is a job that another one has enqueued.
+# - A *forwarder* is a job whose function has returned another job. It ends as that one does.
+# - A *chore* is a job that a worker takes only to fail, cancel or end it, without calling its function.
+# - A job's *outcome* key keeps its result while others need it. To *pin* a job is to have that key written.
 # - A *slot* is a process's capacity for one job at a time.
 
 from typing import TYPE_CHECKING
 
 from coterie._base import exports
 from coterie._cluster.recipes.queues.survey import TaskCounts
-from coterie.tasks._api import Failure, Job, Task, Tasks
-from coterie.tasks._running import Postpone, RunningJob, current_job
+from coterie.tasks._api import Task, Tasks
+from coterie.tasks._current import RunningJob, current_job
+from coterie.tasks._jobs import Job
+from coterie.tasks._records import Failure, JobInfo
+from coterie.tasks._running import Fail, Postpone
 
-__all__ = ["Failure", "Job", "Postpone", "RunningJob", "Task", "TaskCounts", "Tasks", "current_job"]
+__all__ = [
+    "Fail",
+    "Failure",
+    "Job",
+    "JobInfo",
+    "Postpone",
+    "RunningJob",
+    "Task",
+    "TaskCounts",
+    "Tasks",
+    "current_job",
+]
 
 # `__all__` omits these, because they can be imported only where Django is installed.
 _DJANGO_NAMES = {"DjangoBackend": "coterie.tasks._django", "DjangoTestRunner": "coterie.tasks._django_tests"}

@@ -1,39 +1,43 @@
-"""The classes that programs use: `Tasks`, `Task`, `Job` and `Failure`."""
+"""The classes that programs use: `Tasks`, `Task` and `Job`."""
 
 from __future__ import annotations
 
 import copy
 import functools
 import inspect
+import itertools
 import json
 import operator
 import sys
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from datetime import datetime, timedelta, tzinfo
 from math import inf
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, ParamSpec, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, cast, get_args, overload
+from uuid import UUID
 
 from coterie._base import simulated
+from coterie._base.awaitables import in_thread
 from coterie._base.durations import in_seconds
-from coterie._cluster.client.arguments import refused, seconds, text, wait_timeout, whole_number
+from coterie._cluster.client.arguments import refused, seconds, text, whole_number
 from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.client.holds import checked_ttl
 from coterie._cluster.client.keys import prefix_of
 from coterie._cluster.connect.interface_sync import Client, WorkQueue
 from coterie._cluster.recipes.caches.results import DEFAULT_RESERVE
-from coterie._cluster.recipes.queues.backlog import At, StoredItem, checked_delay, unchanged
-from coterie._cluster.recipes.queues.queues_sync import producer_of
+from coterie._cluster.recipes.queues.backlog import checked_delay
 from coterie._cluster.recipes.queues.survey import TaskCounts
-from coterie._cluster.recipes.queues.tested import note_enqueued
 from coterie._serialization.settings.named import parse_selection
 from coterie.exceptions import ConfigError
-from coterie.tasks import _loops as loops, _requests_sync as requests
-from coterie.tasks._batches import Batches
+from coterie.tasks import _framework as framework
+from coterie.tasks._batches import Arguments, Batches, JobOptions
 from coterie.tasks._cells import may_replace_task, note_task, with_hook
 from coterie.tasks._counts import count_tasks
 from coterie.tasks._draining import Drain
+from coterie.tasks._jobs import Job, new_jobs
 from coterie.tasks._modules import HasStore, running_module
 from coterie.tasks._plans import Plan, plan_for
+from coterie.tasks._records import Failure, JobInfo, failures_of, list_jobs
+from coterie.tasks._running import delay_or_now
 from coterie.tasks._schedules import Cron, Scheduler
 from coterie.tasks._simulated import SimulatedJobProcess
 from coterie.tasks._states import JobStatus
@@ -43,14 +47,17 @@ from coterie.tasks._store import (
     Hook,
     JobStore,
     TaskSpec,
+    handler_name,
 )
-from coterie.tasks._values import decoded
 from coterie.tasks._worker import Options, Worker, log_store, run_worker
 
 P = ParamSpec("P")
 R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
 _Hook = TypeVar("_Hook", bound=Hook)
+_Handler = TypeVar("_Handler", bound=Callable[[Failure], object])
+#: What a type checker accepts as an argument for any parameter, because a result will take its place.
+_Jobs = Job[Any] | Sequence[Job[Any]]
 _Store = TypeVar("_Store", bound=JobStore)
 
 
@@ -62,8 +69,9 @@ class Tasks(HasStore):
     name
         The name of the queue.
     client
-        A client for threads. By default, the client of `coterie worker`. Outside of a worker, ``coterie.connect()`` is
-        called on first use. These two clients go on with a cluster that was restored or replaced.
+        A client for threads, or an address to connect to on first use. By default, the client of `coterie worker`, or
+        outside of a worker that of ``coterie.connect()``. Unless you give a client, it goes on with a cluster that was
+        restored or replaced.
     result_ttl
         Seconds for which the result of a job is kept. Here and elsewhere, a `timedelta` can stand for seconds.
     result_budget
@@ -72,6 +80,9 @@ class Tasks(HasStore):
     reserve
         The fraction of the store's quota that a backlog must leave free for locks and other keys. If other data has
         filled the store, `Task.enqueue` succeeds until the jobs take about as much space as is still free.
+    wait_for_commit
+        Whether a job that is enqueued in a transaction of Django waits for the commit, and is canceled by a rollback. See
+        :doc:`/django`.
     **settings
         `tries`, `ttl` and `retry_delays`, as for `coterie.client.Client.queue`.
 
@@ -95,18 +106,23 @@ class Tasks(HasStore):
     def __init__(
         self,
         name: str = "tasks",
-        client: Client | None = None,
+        client: Client | str | None = None,
         *,
         result_ttl: float | timedelta = DEFAULT_RESULT_TTL,
         result_budget: int | str = DEFAULT_BUDGET,
         reserve: float = DEFAULT_RESERVE,
+        wait_for_commit: bool = False,
         **settings: object,
     ) -> None:
-        if client is not None and not isinstance(client, Client):
-            raise refused("client", client, "a client from coterie.connect, or a member")
+        if client is not None and not isinstance(client, (Client, str)):
+            raise refused("client", client, "an address, a client from coterie.connect, or a member")
+        own = None if isinstance(client, str) else client
         self._store = new_store(
-            name, client, result_ttl, result_budget, {**settings, "reserve": reserve}, JobStore
+            name, own, result_ttl, result_budget, {**settings, "reserve": reserve}, JobStore
         )
+        if isinstance(client, str):
+            self._store.use_address(client)
+        self._store.waits_for_commit = _checked_flag("wait_for_commit", wait_for_commit)
         self._store.origin = running_module(sys._getframe())  # noqa: SLF001 - documented, despite its name
 
     @property
@@ -272,6 +288,54 @@ class Tasks(HasStore):
         """Return the jobs that have failed for good, oldest first."""
         return failures_of(self._store)
 
+    async def afailures(self) -> list[Failure]:
+        """Do as `failures` does, without blocking the event loop."""
+        return await in_thread(self.failures)
+
+    def jobs(
+        self,
+        *,
+        status: JobStatus | None = None,
+        task: str | Task[..., Any] | None = None,
+        limit: int | None = None,
+        after: str | None = None,
+    ) -> list[JobInfo]:
+        """Return the records of the jobs with a status and a task, by default of all, in the order of their ids.
+
+        Jobs that are done or canceled are included for `result_ttl`. For pages, give a `limit`, and as `after` the id of
+        the previous page's last job. A page of a rare task may have to read many other jobs.
+
+        Examples
+        --------
+        >>> import coterie
+        >>> from coterie.tasks import Tasks
+        >>> with coterie.connect("memory:") as client:
+        ...     tasks = Tasks("numbers", client)
+        ...     jobs = tasks.task(abs).enqueue_many(zip(range(5)))
+        ...     first = tasks.jobs(status="waiting", limit=3)
+        ...     second = tasks.jobs(status="waiting", limit=3, after=first[-1].id)
+        ...     print([job.args for job in first + second])
+        [[0], [1], [2], [3], [4]]
+        """
+        if status not in (None, *(statuses := get_args(JobStatus)[:-1])):
+            raise refused("status", status, f"one of {', '.join(map(repr, statuses))}")
+        name = task.name if isinstance(task, Task) else None if task is None else text("task", task)
+        infos = list_jobs(self._store, status, name, "" if after is None else text("after", after))
+        return [*itertools.islice(infos, optional_count("limit", limit))]
+
+    async def ajobs(
+        self,
+        *,
+        status: JobStatus | None = None,
+        task: str | Task[..., Any] | None = None,
+        limit: int | None = None,
+        after: str | None = None,
+    ) -> list[JobInfo]:
+        """Do as `jobs` does, without blocking the event loop."""
+        return await in_thread(
+            functools.partial(self.jobs, status=status, task=task, limit=limit, after=after)
+        )
+
     def counts(self) -> dict[str, TaskCounts]:
         """Return for each task that has jobs how many wait, run and have failed, and why they wait.
 
@@ -366,11 +430,18 @@ class Tasks(HasStore):
         TaskError
             If the jobs do not come to an end, because a task always enqueues another or postpones itself.
         """
+        self._release_held_jobs()
         Drain([self._store]).run()
 
     async def adrain(self) -> None:
         """Run all jobs as `drain` does, with their coroutines on the running event loop."""
+        if self._store.waits_for_commit and framework.chooses_threads():
+            await framework.to_async(self._release_held_jobs)()
         await Drain([self._store]).run_in_loop()
+
+    def _release_held_jobs(self) -> None:
+        if self._store.waits_for_commit and (holds := framework.transaction_holds()):
+            holds.release_all()
 
     def __repr__(self) -> str:
         return repr(self._store)
@@ -416,7 +487,15 @@ class Task(Generic[P, R_co]):
     @overload
     def enqueue(self: Task[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> Job[R]: ...
     @overload
+    def enqueue(self: Task[P, Job[R]], /, *args: P.args, **kwargs: P.kwargs) -> Job[R]: ...
+    @overload
     def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Job[R_co]: ...
+    @overload
+    def enqueue(self, first: _Jobs, /, *args: Any, **kwargs: Any) -> Job[Any]: ...
+    @overload
+    def enqueue(self, first: Any, second: _Jobs, /, *args: Any, **kwargs: Any) -> Job[Any]: ...
+    @overload
+    def enqueue(self, first: Any, second: Any, third: _Jobs, /, *args: Any, **kwargs: Any) -> Job[Any]: ...
     def enqueue(self, /, *args: Any, **kwargs: Any) -> Job[Any]:
         """Add a job that calls the function with these arguments.
 
@@ -424,19 +503,37 @@ class Task(Generic[P, R_co]):
         `frozenset`, `dict`, `uuid.UUID`, `decimal.Decimal`, and `datetime`'s dates, times and durations. A subclass
         arrives as its base type. A time zone other than a `zoneinfo.ZoneInfo` arrives as a fixed offset.
 
+        The arguments may also contain up to 10,000 jobs of the same queue. The new job waits until those have ended, and
+        gets their results in their places. Type checkers allow that among the first three positional arguments.
+
+        In a job that is retried, the nth call with the same arguments returns the job that an earlier try has enqueued.
+
         Raises
         ------
         TypeError
             If the function does not take these arguments, or they contain another type.
+        TaskError
+            If the result of a job among the arguments is already gone.
         QuotaError
             If less than an eighth of the store is free.
         """
-        return Job(self._store, self._store.put(*self._new_job(args, kwargs)))
+        batches = self._new_batches([(args, kwargs)])
+        return new_jobs(self._store, batches.store(), has_rules=batches.have_rules)[0]
 
     @overload
     async def aenqueue(self: Task[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> Job[R]: ...
     @overload
+    async def aenqueue(self: Task[P, Job[R]], /, *args: P.args, **kwargs: P.kwargs) -> Job[R]: ...
+    @overload
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Job[R_co]: ...
+    @overload
+    async def aenqueue(self, first: _Jobs, /, *args: Any, **kwargs: Any) -> Job[Any]: ...
+    @overload
+    async def aenqueue(self, first: Any, second: _Jobs, /, *args: Any, **kwargs: Any) -> Job[Any]: ...
+    @overload
+    async def aenqueue(
+        self, first: Any, second: Any, third: _Jobs, /, *args: Any, **kwargs: Any
+    ) -> Job[Any]: ...
     async def aenqueue(self, /, *args: Any, **kwargs: Any) -> Job[Any]:
         """Do as `enqueue` does, without blocking the event loop. If the call is canceled, the job may have been added.
 
@@ -452,7 +549,8 @@ class Task(Generic[P, R_co]):
         ...     asyncio.run(main(Tasks("numbers", client)))
         (3, 1)
         """
-        return Job(self._store, await loops.put(self._store, *self._new_job(args, kwargs)))
+        batches = self._new_batches([(args, kwargs)])
+        return new_jobs(self._store, await batches.store_in_loop(), has_rules=batches.have_rules)[0]
 
     @overload
     def enqueue_many(
@@ -477,11 +575,9 @@ class Task(Generic[P, R_co]):
         ...     print([job.result() for job in jobs])
         [(3, 1), (2, 1)]
         """
-        batches = self._new_batches(arguments)
+        batches = self._new_batches(self._calls_of(arguments))
         with batches.reporting():
-            for batch in batches:
-                self._store.add(*batch)
-        return [Job(self._store, id) for id in batches.ids]
+            return new_jobs(self._store, batches.store(), has_rules=batches.have_rules)
 
     @overload
     async def aenqueue_many(
@@ -491,40 +587,25 @@ class Task(Generic[P, R_co]):
     async def aenqueue_many(self, arguments: Iterable[tuple[Any, ...]], /) -> list[Job[R_co]]: ...
     async def aenqueue_many(self, arguments: Iterable[tuple[Any, ...]], /) -> list[Job[Any]]:
         """Do as `enqueue_many` does, without blocking the event loop while the jobs are stored."""
-        batches = self._new_batches(arguments)
+        batches = self._new_batches(self._calls_of(arguments))
         with batches.reporting():
-            for batch in batches:
-                await loops.add(self._store, *batch)
-        return [Job(self._store, id) for id in batches.ids]
+            return new_jobs(self._store, await batches.store_in_loop(), has_rules=batches.have_rules)
 
-    def _new_batches(self, arguments: Iterable[tuple[Any, ...]]) -> Batches:
+    def _new_batches(self, calls: list[Arguments]) -> Batches:
+        return Batches(self._store, self._latest_spec(), JobOptions(**self._options), calls)
+
+    def _calls_of(self, arguments: Iterable[tuple[Any, ...]]) -> list[Arguments]:
         if "key" in self._options:
             raise ConfigError(f"the jobs of {self.name!r} cannot all have one key=: call enqueue for each")
-        spec, line, options = self._settings()
-        values = []
+        calls: list[Arguments] = []
         for args in arguments:
             if not isinstance(args, (tuple, list)):
                 raise TypeError(
                     f"enqueue_many needs a tuple of arguments for each job, not {type(args).__name__}: "
                     "for one argument, pass zip(values)"
                 )
-            values.append(spec.encoded(args, {}, line))
-        keys = self._store.keys
-        prefix = keys.item_prefixes[line is not None]
-        return Batches(keys.new_items(values, options["priority"], options.get("delay", 0.0), prefix))
-
-    def _new_job(self, args: tuple[object, ...], kwargs: dict[str, object]) -> tuple[bytes, dict[str, Any]]:
-        """Return the value of a job's item, and the options to put it with."""
-        spec, line, options = self._settings()
-        return spec.encoded(args, kwargs, line), options
-
-    def _settings(self) -> tuple[TaskSpec, str | None, dict[str, Any]]:
-        """Return the definition, the line and the other options of a job that is enqueued now."""
-        spec = self._latest_spec()
-        options = {"priority": spec.priority, **self._options}
-        if isinstance(at := options.get("delay"), datetime):
-            options["delay"] = At(at.timestamp())
-        return spec, options.pop("line", None), options
+            calls.append((tuple(args), {}))
+        return calls
 
     def options(
         self,
@@ -532,27 +613,92 @@ class Task(Generic[P, R_co]):
         priority: int | None = None,
         delay: float | timedelta | None = None,
         at: datetime | None = None,
-        key: str | None = None,
-        line: str | None = None,
+        key: str | int | UUID | None = None,
+        unique_for: float | timedelta | None = None,
+        line: str | int | UUID | None = None,
+        expires: float | timedelta | datetime | None = None,
+        allow_failures: bool | None = None,
     ) -> Self:
-        """Return a variant of this task whose `enqueue` passes these options to `coterie.client.WorkQueue.put`.
+        """Return a variant of this task whose jobs have these options.
 
-        Instead of a `delay`, give the time `at` which a job is due, with its time zone. A past time means at once.
-
-        The jobs that have the same `line` run one at a time and in order, whatever their tasks and priorities. A job
-        joins its line when it is due, and holds it from its first start until it is done or has failed for good.
+        Parameters
+        ----------
+        priority
+            Jobs with a lower number come first.
+        delay, at
+            The seconds until a job is due, or that time with its time zone. A time that has passed means at once.
+        key
+            If a job of this task with this key is waiting for a try, `enqueue` returns that one. A number or a UUID
+            stands for its text.
+        unique_for
+            With `key`: `enqueue` also returns a job with that key which is running, or was enqueued with this option less
+            than so many seconds ago, unless it was canceled.
+        line
+            The jobs that have the same line run one at a time and in order, whatever their tasks and priorities. A job
+            joins its line when it is due and its arguments have ended. It holds the line from its first start until its
+            function has returned, or it has failed for good. A number or a UUID stands for its text.
+        expires
+            The seconds after `enqueue`, or the time, by which a job must have started. After that, a worker cancels it.
+        allow_failures
+            Whether a job runs although a job among its arguments has no result. It then gets a `coterie.TaskError` in
+            that place. A canceled argument still cancels it.
         """
         if at is not None and delay is not None:
             raise ConfigError(f"the task {self.name!r} has both delay= and at=: remove one of them")
-        if at is not None and (not isinstance(at, datetime) or at.utcoffset() is None):
-            raise refused("at", at, "a datetime with a time zone; astimezone() adds the local one")
-        due = at if delay is None else checked_delay("delay", delay)
-        key = None if key is None else json.dumps([self.name, text("key", key)])
-        line = None if line is None else _checked_line(line)
+        if expires is not None:
+            is_time = isinstance(expires, datetime)
+            expires = _checked_time("expires", expires) if is_time else delay_or_now("expires", expires)  # type: ignore[arg-type]
+        given: dict[str, Any] = {
+            "priority": None if priority is None else operator.index(priority),
+            "delay": (None if at is None else _checked_time("at", at))
+            if delay is None
+            else delay_or_now("delay", delay),
+            "key": None if key is None else json.dumps([self.name, _checked_name("key", key)]),
+            "unique_for": None if unique_for is None else checked_ttl(unique_for, "unique_for"),
+            "line": None if line is None else _checked_line(line),
+            "expires": expires,
+            "allow_failures": None
+            if allow_failures is None
+            else _checked_flag("allow_failures", allow_failures),
+        }
         task: Self = copy.copy(self)
-        given = {"priority": priority, "delay": due, "key": key, "line": line}
         task._options = self._options | {name: value for name, value in given.items() if value is not None}
         return task
+
+    def on_failure(self, handler: _Handler) -> _Handler:
+        """Register a function that runs as a job, with the `Failure`, whenever a job of this task has failed for good.
+
+        That includes a time limit, a lost worker, and the failure of a job that it depends on, but no cancellation. The
+        handler's job is stored together with the failure. Its task is named ``TASK.on_failure``, has the tries of the
+        `Tasks` object, and has no handler itself.
+
+        Examples
+        --------
+        >>> import coterie
+        >>> from coterie.tasks import Tasks
+        >>> with coterie.connect("memory:") as client:
+        ...     tasks = Tasks("numbers", client)
+        ...     divide = tasks.task(divmod)
+        ...
+        ...     @divide.on_failure
+        ...     def complain(failure):
+        ...         print("cannot divide", failure.args)
+        ...
+        ...     job = divide.enqueue(1, 0)
+        ...     tasks.drain()
+        cannot divide [1, 0]
+        """
+        name = handler_name(self.name)
+        if name in self._store.tasks and not may_replace_task(self._store, name):
+            raise ConfigError(f"the task {self.name!r} already has a handler: let that one call the other")
+        try:
+            (spec := TaskSpec(handler, name, None, None)).encoded([None], {})
+        except TypeError:
+            raise refused("handler", handler, "a function that takes one argument, the Failure") from None
+        spec.is_handler = True
+        self._store.tasks[name] = spec
+        note_task(self._store, name)
+        return handler
 
     def pause(self) -> None:
         """Let no worker start this task's jobs until `resume`. Running jobs go on, and `enqueue` still works.
@@ -592,136 +738,6 @@ class Task(Generic[P, R_co]):
                     "or options(delay=seconds).enqueue(...) to run it later"
                 )
             return object.__getattribute__(self, name)  # raises the usual error
-
-
-class Job(Generic[R]):
-    """One call of a task. Created by `Task.enqueue` and `Tasks.job`.
-
-    Attributes
-    ----------
-    id : str
-        Identifies the job for `Tasks.job`.
-
-    Examples
-    --------
-    >>> import coterie
-    >>> from coterie.tasks import Tasks
-    >>> with coterie.connect("memory:") as client:
-    ...     job = Tasks("numbers", client).task(abs).enqueue(-1)
-    ...     print(job.status(), job.cancel(), job.status())
-    waiting True canceled
-    """
-
-    def __init__(self, store: JobStore, id: str) -> None:
-        self.id = id
-        self._store = store
-
-    def status(self) -> JobStatus:
-        """Return "waiting", "running", "done", "failed" or "canceled".
-
-        It is "unknown" after `result_ttl`, or if the store had no room to record the job's end.
-        """
-        return self._store.read(self.id).status
-
-    def result(self, timeout: float | timedelta | None = None) -> R:
-        """Wait until the job has ended, and return its result.
-
-        Raises
-        ------
-        TaskError
-            If the job has failed in all its tries, was canceled or is unknown, or if its result cannot be stored.
-        TimeoutError
-            If the job has not ended within `timeout` seconds.
-        """
-        context = context_of(self._store.client)
-        return cast("R", requests.wait_for_result(context, self._store, self.id, wait_timeout(timeout)))
-
-    async def aresult(self, timeout: float | timedelta | None = None) -> R:  # noqa: ASYNC109 - as in `result`
-        """Do as `result` does, without blocking the event loop. Canceling the wait leaves the job as it is."""
-        return cast("R", await loops.wait_for_result(self._store, self.id, wait_timeout(timeout)))
-
-    def cancel(self) -> bool:
-        """Remove the job if it is waiting for its first try or for a retry, and return whether it is canceled.
-
-        A running job is not interrupted.
-        """
-        return self._store.cancel(self.id)
-
-    def retry(self) -> bool:
-        """Enqueue a failed job again, with the same id and all its tries. Return False if the job has not failed."""
-        store = self._store
-        status, _, failure, *_ = store.read(self.id)
-        if failure is None or status != "failed":
-            return False
-        item = store.keys.revived(failure)._replace(key=store.keys.prefix_for(failure.value) + failure.name)
-        note_enqueued(item.key)
-        return producer_of(store.queue).add([unchanged(failure)], store.keys.revival(failure, item))
-
-    def __repr__(self) -> str:
-        return f"<Job {self.id} of {self._store!r}>"
-
-
-class Failure(NamedTuple):
-    """A job that has failed for good. Returned by `Tasks.failures`.
-
-    Attributes
-    ----------
-    id : str
-        Identifies the job for `Tasks.job`.
-    task : str
-        The name of the task.
-    args : list
-        The positional arguments.
-    kwargs : dict
-        The keyword arguments.
-    tries : int
-        How often the job was tried.
-    reason : str
-        Why the last try failed, in at most 300 characters.
-    traceback : str
-        The last 16,000 characters of that try's traceback. It is empty if the worker died.
-
-    Examples
-    --------
-    >>> import coterie
-    >>> from coterie.tasks import Tasks
-    >>> with coterie.connect("memory:") as client:
-    ...     tasks = Tasks("numbers", client)
-    ...     job = tasks.task(divmod).enqueue(1, "0")
-    ...     tasks.drain()
-    ...     print([(failure.task, failure.args) for failure in tasks.failures()])
-    [('divmod', [1, '0'])]
-    """
-
-    id: str
-    task: str
-    args: list[Any]
-    kwargs: dict[str, Any]
-    tries: int
-    reason: str
-    traceback: str
-
-
-def failures_of(store: JobStore) -> list[Failure]:
-    """Return the failed jobs of a store, oldest first."""
-    kv = store.client.kv
-    traces = {entry.key: entry.value for entry in kv.range(store.keys.traces)}
-    failures = []
-    for item in sorted(map(StoredItem.of, kv.range(store.keys.failed)), key=lambda item: item.created):
-        trace = json.loads(traces.get(store.keys.traces + item.name, "{}")).get("trace", "")
-        call = call_of(item)
-        simulated.note_read_failure(item.name.decode())
-        failures.append(Failure(store.public_id(item.name.decode()), *call, item.tries, item.consumer, trace))
-    return failures
-
-
-def call_of(item: StoredItem) -> tuple[str, list[Any], dict[str, Any]]:
-    """Return the task and the arguments of a job. They are empty for an item that is not a job."""
-    try:
-        job = decoded(item.value)
-    except (ValueError, RecursionError):
-        return "", [], {}
-    return job["task"], job["args"], job["kwargs"]
 
 
 def new_store(
@@ -777,12 +793,33 @@ def _checked_rate_name(store: JobStore, task: TaskSpec, name: str) -> str:
     return name
 
 
-def _checked_line(line: str) -> str:
+def _checked_name(option: str, name: str | int | UUID) -> str:
+    """Return a key or a line as text."""
+    if isinstance(name, UUID):
+        return UUID.__str__(name)
+    if hasattr(type(name), "__index__") and not isinstance(name, bool):
+        return str(operator.index(name))  # type: ignore[arg-type]
+    return str.__str__(text(option, name, "text, a whole number or a UUID"))
+
+
+def _checked_line(line: str | int | UUID) -> str:
     try:
-        text("line", line).encode()
+        (name := _checked_name("line", line)).encode()
     except UnicodeEncodeError:  # the scheduler could not read it
         raise refused("line", line, "text without lone surrogates") from None
-    return str.__str__(line)
+    return name
+
+
+def _checked_time(name: str, time: object) -> datetime:
+    if not isinstance(time, datetime) or time.utcoffset() is None:
+        raise refused(name, time, "a datetime with a time zone; astimezone() adds the local one")
+    return time
+
+
+def _checked_flag(name: str, value: object) -> bool:
+    if not isinstance(value, bool):
+        raise refused(name, value, "True or False")
+    return value
 
 
 def _checked_hook(hook: Hook) -> Hook:

@@ -20,6 +20,7 @@ _REASONS = {
     "concurrency": "held back by the limit on concurrency",
     "line": "behind another job in their line",
     "delay": "delayed",
+    "jobs": "waiting for other jobs",
     "no worker": "unknown to all workers",
     "refused": "given back by a worker",
 }

@@ -38,12 +38,12 @@ from coterie._base import simulated
 from coterie._cluster.client.arguments import refused
 from coterie._cluster.connect.following import has_shared_client, shared_client, test_client
 from coterie._cluster.connect.interface_sync import Client, connect
-from coterie._cluster.recipes.queues.backlog import Retries, StoredItem, checked_delay, described
+from coterie._cluster.recipes.queues.backlog import Retries, checked_delay, described
 from coterie.exceptions import ConfigError
 from coterie.tasks import _django_holds as holds, _framework as framework
 from coterie.tasks._api import new_store, optional_count, optional_seconds
 from coterie.tasks._draining import Drain
-from coterie.tasks._running import encoded_result, outcome_of, postponement
+from coterie.tasks._running import encoded_result, is_final, outcome_of, postponement
 from coterie.tasks._states import JobState
 from coterie.tasks._store import (
     DEFAULT_BUDGET,
@@ -61,7 +61,6 @@ from coterie.tasks._values import decoded, to_json
 _log = logging.getLogger("coterie.tasks")
 # A result's id is the name of its queue, a hyphen and 32 digits. Django promises fewer than 64 characters.
 _QUEUE_NAME_MAX = 30
-_DEFAULT_HOLD_TIMEOUT = 300.0
 _STATUSES = {
     "waiting": TaskResultStatus.READY,
     "running": TaskResultStatus.RUNNING,
@@ -137,7 +136,7 @@ class DjangoBackend(BaseTaskBackend):  # type: ignore[misc]
         result = store.result(task, item.name.decode(), job, TaskResultStatus.READY, [])
 
         def add() -> None:
-            store.add_or_hold(item)
+            holds.add(store, item)
             task_enqueued.send(type(self), task_result=result)
 
         if store.enqueues_on_commit:
@@ -194,7 +193,7 @@ class DjangoBackend(BaseTaskBackend):  # type: ignore[misc]
         name = f"{options.pop('name', f'django.{self.alias}')}.{queue}"
         result_ttl = options.pop("result_ttl", timedelta(days=1))
         budget = options.pop("result_budget", DEFAULT_BUDGET)
-        hold_timeout = options.pop("hold_timeout", _DEFAULT_HOLD_TIMEOUT)
+        hold_timeout = options.pop("hold_timeout", JobStore.hold_timeout)
         on_commit = options.pop("enqueue_on_commit", False)
         if not isinstance(on_commit, bool):
             raise refused("enqueue_on_commit", on_commit, "True or False")
@@ -214,12 +213,10 @@ class _QueueStore(JobStore):
 
     keeps_history = True
     imports_tasks = True
-    url: str | None
     alias: str
     #: The class of the backend, which sends Django's signals.
     sender: type
     queue_name: str
-    hold_timeout: float
     enqueues_on_commit: bool
 
     @property
@@ -247,13 +244,6 @@ class _QueueStore(JobStore):
 
     def public_id(self, job: str) -> str:
         return f"{self.queue_name}-{job}"
-
-    def add_or_hold(self, item: StoredItem) -> None:
-        """Add a job, and hold it if this thread is in a transaction."""
-        if self.hold_timeout:
-            holds.add(self, item, time.time() + self.hold_timeout)
-        else:
-            self.add(item)
 
     def has_task(self, name: str) -> bool:
         try:
@@ -431,7 +421,7 @@ def _signals(sender: type, call: Call, result: TaskResult) -> Iterator[None]:
         call.value = normalize_json(call.value)
         encoded_result(call)
     except BaseException as error:
-        if has_returned or (result.attempts >= call.tries and postponement(error) is None):
+        if has_returned or is_final(error) or (result.attempts >= call.tries and postponement(error) is None):
             outcome = outcome_of("failed", error)
             result.errors.append(TaskError(exception_class_path=outcome.error, traceback=outcome.trace))
             _set(result, status=TaskResultStatus.FAILED, finished_at=timezone.now())

@@ -10,9 +10,10 @@ import functools
 import logging
 import os
 import threading
+import time
 import weakref
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from django.core.signals import request_finished
 from django.db import connections
@@ -20,27 +21,43 @@ from django.db import connections
 from coterie._base import simulated
 from coterie._cluster.recipes.queues.backlog import StoredItem
 from coterie.exceptions import CoterieError
+from coterie.tasks._new_jobs import NewJob
 from coterie.tasks._store import JobStore
 
 _log = logging.getLogger("coterie.tasks")
+
+
+class _Held(NamedTuple):
+    """A job that was enqueued in a transaction."""
+
+    store: JobStore
+    name: str
+    #: Gives the job the time that it would have without a hold.
+    release: Callable[[], object]
+    #: Called when a rollback has canceled it.
+    on_cancel: Callable[[], object] = lambda: None
+
+    @property
+    def id(self) -> str:
+        return self.store.public_id(self.name)
 
 
 class _Holds:
     """The jobs that one thread has enqueued in its transactions."""
 
     def __init__(self) -> None:
-        #: The held jobs, by their public ids. Each item has the time that it would have without a hold.
-        self.jobs: dict[str, tuple[JobStore, StoredItem]] = {}
+        #: The held jobs, by their public ids.
+        self.jobs: dict[str, _Held] = {}
         #: The jobs that were rolled back, and are not yet canceled.
-        self.rolled_back: list[tuple[JobStore, StoredItem]] = []
+        self.rolled_back: list[_Held] = []
 
-    def note_dropped(self, commit: _Commit, store: JobStore, item: StoredItem) -> None:
+    def note_dropped(self, commit: _Commit, job: _Held) -> None:
         """Cancel a job whose callback Django has dropped, unless that has happened after the commit."""
         # A forked child drops the callbacks of its parent when it closes the inherited connections.
         if commit.has_happened or commit.process != os.getpid():
             return
-        self.jobs.pop(store.public_id(item.name.decode()), None)
-        self.rolled_back.append((store, item))
+        self.jobs.pop(job.id, None)
+        self.rolled_back.append(job)
         # In an outage, only the first job waits for the cluster. A simulated fault must not strike in a finalizer.
         if len(self.rolled_back) == 1 and not commit.is_simulated:
             self.cancel_rolled_back()
@@ -49,8 +66,10 @@ class _Holds:
         """Cancel the jobs that were rolled back. After an error, they are left for the next call."""
         try:
             while self.rolled_back:
-                store, item = self.rolled_back[-1]
-                store.cancel(item.name.decode())
+                job = self.rolled_back[-1]
+                if job.store.cancel(job.name):
+                    job.on_cancel()
+                    _log.warning("the job %s is canceled, because its transaction was rolled back", job.id)
                 self.rolled_back.pop()
         except CoterieError as error:
             _log.warning(
@@ -92,29 +111,58 @@ class _EarlierSavepoints:
         return number.isdecimal() and int(number) <= self._last <= self._database.savepoint_state
 
 
-def add(store: JobStore, item: StoredItem, until: float) -> None:
-    """Store a job. Inside transactions, it is due when they are committed, and at the latest at a given time."""
-    databases = [*filter(_will_commit, _databases_in_blocks())]
+def add(store: JobStore, item: StoredItem) -> None:
+    """Store a job of `django.tasks`. Inside transactions, it is due when they are committed, or after `hold_timeout`."""
+    databases = _committing_databases() if store.hold_timeout else []
+    until = time.time() + store.hold_timeout
+    is_held = bool(databases) and item.due < until
+    store.enqueue([NewJob(item._replace(due=until) if is_held else item)])
+    release = functools.partial(store.rewrite_new, item) if is_held else lambda: None
+    _tie(databases, [_Held(store, item.name.decode(), release)])
+
+
+def enqueue(store: JobStore, jobs: list[NewJob], on_cancel: Callable[[NewJob], None]) -> list[str]:
+    """Do as `add` does for the jobs of a `Tasks` object, and return their ids. Keys count only from the commit on."""
+    if not (databases := _committing_databases()):
+        return store.enqueue(jobs)
+    until = time.time() + store.hold_timeout
+    marked = [job.with_rules(store.keys, held=True)._replace(group="", unique_for=None) for job in jobs]
+    ids = store.enqueue(
+        [job._replace(item=job.item._replace(due=max(job.item.due, until))) for job in marked]
+    )
+    held = []
+    for id, job in zip(ids, jobs, strict=True):
+        if id == job.id:  # otherwise, an earlier try has enqueued it
+            free = job.with_rules(store.keys, writes=2)
+            release = functools.partial(store.enqueue, [free._replace(record=b"", replaces=free.item.key)])
+            held.append(_Held(store, id, release, functools.partial(on_cancel, job)))
+    _tie(databases, held)
+    return ids
+
+
+def _tie(databases: list[Any], jobs: list[_Held]) -> None:
+    """Release some jobs after the commit of all these databases, and cancel them after a rollback of any."""
     holds = _thread.holds
-    if databases and item.due < until:
-        store.add(item._replace(due=until))
-        holds.jobs[store.public_id(item.name.decode())] = store, item
-    else:
-        store.add(item)
     for database in databases:
         callbacks = database.run_on_commit
         if not (callbacks and isinstance(callbacks[0][1], _Commit)):
             callbacks.insert(0, (set(), _Commit(), False))
         callbacks.append((_EarlierSavepoints(database), marker := lambda: None, False))
-        weakref.finalize(marker, holds.note_dropped, callbacks[0][1], store, item).atexit = False
+        for job in jobs:
+            holds.jobs[job.id] = job
+            weakref.finalize(marker, holds.note_dropped, callbacks[0][1], job).atexit = False
     holds.cancel_rolled_back()
+
+
+def is_held(job: str) -> bool:
+    """Return whether this thread holds a job."""
+    return job in _thread.holds.jobs
 
 
 def release(job: str) -> None:
     """Release a job, if this thread holds it."""
     if (held := _thread.holds.jobs.pop(job, None)) is not None:
-        store, item = held
-        store.rewrite_new(item)
+        held.release()
 
 
 def release_all() -> None:
@@ -134,7 +182,7 @@ def after_commit(action: Callable[[], None]) -> None:
 def _end_holds(**_: object) -> None:
     """Release all jobs that this thread holds, unless it is still in a transaction."""
     holds = _thread.holds
-    if not (holds.jobs or holds.rolled_back) or any(map(_will_commit, _databases_in_blocks())):
+    if not (holds.jobs or holds.rolled_back) or _committing_databases():
         return
     try:
         release_all()
@@ -146,6 +194,10 @@ def _end_holds(**_: object) -> None:
 
 def _databases_in_blocks() -> list[Any]:
     return [database for database in connections.all(initialized_only=True) if database.in_atomic_block]
+
+
+def _committing_databases() -> list[Any]:
+    return [*filter(_will_commit, _databases_in_blocks())]
 
 
 def _will_commit(database: Any) -> bool:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import sys
+from collections import defaultdict
 from collections.abc import Sequence
 from queue import Empty
 
@@ -13,7 +15,7 @@ from coterie._cluster.client.connections import origin_of
 from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.client.values import Entry
 from coterie._cluster.connect.interface_sync import WorkItem
-from coterie._cluster.recipes.queues.backlog import StoredItem, task_of
+from coterie._cluster.recipes.queues.backlog import StoredItem
 from coterie._cluster.recipes.queues.scheduling import Backlog, Profile, new_request
 from coterie._cluster.recipes.queues.tested import enqueue_listeners
 from coterie._cluster.recipes.queues.workers import take_exactly
@@ -22,8 +24,8 @@ from coterie.tasks._store import JobStore
 
 #: A list of at least this many jobs is not read again for each job, because that would take quadratic time.
 REREAD_MAX = 100
-# The keys of the items that this process has enqueued in tests.
-_tested_items: set[bytes] = set()
+# For the prefix of each queue, the names of the items that this process has enqueued in tests, oldest first.
+_tested_items = defaultdict[bytes, dict[bytes, None]](dict)
 
 
 class AllJobs:
@@ -59,34 +61,71 @@ class TestedJobs(AllJobs):
 
     def __init__(self, store: JobStore, *, ignores_rates: bool) -> None:
         super().__init__(store, ignores_rates=ignores_rates)
-        # The jobs that may start, the first one last.
-        self._due: list[StoredItem] = []
+        # A scheduler that knows only these jobs, their consumers and the pauses.
+        self._backlog = Backlog(store.keys)
+        self._known: set[bytes] = set()
+        # The jobs that this drain has taken or enqueued since it has read them.
+        self._changed: list[bytes] = []
 
     def take(self) -> WorkItem | None:
-        while True:
-            if len(self._due) < REREAD_MAX:
-                self._due = self._choose()[::-1]
-            if not self._due:
-                return None
-            stored = self._due.pop()
-            if item := take_exactly(self.queue, stored, self.store.keys.is_not_paused(task_of(stored.value))):
-                return item
+        # Reading all jobs for each take would need quadratic time. But before the drain ends, it must have seen all.
+        return self._take_after_reading(self._take_changed()) or self._take_after_reading(self._start_over())
 
     def count(self) -> int:
         return len(self.read())
 
-    def _choose(self) -> list[StoredItem]:
-        """Ask a scheduler that knows only these jobs and the pauses."""
-        backlog = Backlog(self.store.keys)
-        backlog.add([*self._read_entries(), *self.store.client.kv.range(self.store.keys.pauses)])
-        request = new_request("", len(backlog.items), sys.maxsize, 0, Profile(), isolates=False)
-        return [each.item for each in backlog.choose(request, {})[0] if not each.item.consumer]
+    def _take_changed(self) -> list[bytes]:
+        names = _tested_names(self.store)
+        changed, self._changed = self._changed, []
+        new = [*itertools.islice(reversed(names), max(len(names) - len(self._known), 0))]
+        return changed + new
+
+    def _start_over(self) -> list[bytes]:
+        self._backlog = Backlog(self.store.keys)
+        self._known.clear()
+        return [*_tested_names(self.store)]
+
+    def _take_after_reading(self, names: list[bytes]) -> WorkItem | None:
+        request = new_request("", 1, sys.maxsize, 0, Profile(), isolates=False)
+        while True:
+            for name in names:
+                self._note(name)
+            if not (chosen := self._backlog.choose(request, {})[0]):
+                return None
+            names = [chosen[0].item.name]
+            if item := take_exactly(self.queue, chosen[0]):
+                self._changed = names
+                return item
+            self._backlog.add(self.store.client.kv.range(self.store.keys.pauses))
+
+    def _note(self, name: bytes) -> None:
+        keys = self.store.keys
+        for prefix in (*keys.item_prefixes, keys.failed):
+            self._backlog.remove(prefix + name)
+        if (entry := self._read_job(name)) is None:
+            self._known.discard(name)
+            return
+        self._known.add(name)
+        self._backlog.add([entry])
+        if not entry.key.startswith(keys.failed) and (consumer := StoredItem.of(entry).consumer):
+            self._backlog.add([entry._replace(key=keys.consumer(consumer))])
+
+    def _read_job(self, name: bytes) -> Entry | None:
+        """Return a job's item or failure. Forget a job that has neither."""
+        keys = self.store.keys
+        for prefix in (*keys.item_prefixes, keys.failed):
+            if entry := self.store.client.kv.entry(prefix + name):
+                return entry
+        _tested_names(self.store).pop(name, None)
+        return None
 
     def _read_entries(self) -> list[Entry]:
-        keys = [key for key in _tested_items.copy() if key.startswith(self.store.keys.item_prefixes)]
-        entries = {key: self.store.client.kv.entry(key) for key in keys}
-        _tested_items.difference_update(key for key, entry in entries.items() if entry is None)
-        return [entry for entry in entries.values() if entry is not None]
+        entries = filter(None, map(self._read_job, [*_tested_names(self.store)]))
+        return [entry for entry in entries if not entry.key.startswith(self.store.keys.failed)]
+
+
+def _tested_names(store: JobStore) -> dict[bytes, None]:
+    return _tested_items[store.keys.prefix]
 
 
 def jobs_to_drain(store: JobStore, *, ignores_rates: bool) -> AllJobs:
@@ -109,8 +148,9 @@ def _is_pytest_running() -> bool:
 
 
 def _remember_if_tested(keys: Sequence[bytes]) -> None:
-    if _is_testing():
-        _tested_items.update(keys)
+    for key in keys if _is_testing() else ():
+        prefix, _, _, name = key.rsplit(b"/", 3)
+        _tested_items[prefix + b"/"][name] = None
 
 
 # A test may clear the environment.

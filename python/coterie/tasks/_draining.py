@@ -17,6 +17,7 @@ from coterie._base import simulated
 from coterie._base.system import signals
 from coterie._cluster.connect.interface_sync import WorkQueue
 from coterie._cluster.recipes.queues.backlog import StoredItem, task_of
+from coterie._cluster.recipes.queues.tested import enqueue_listeners
 from coterie.exceptions import CoterieError, TaskError
 from coterie.tasks import _framework as framework
 from coterie.tasks._counts import log_jobs_left, paused_tasks
@@ -25,8 +26,13 @@ from coterie.tasks._running import Outcome, Scope, exceeded, postponement, run, 
 from coterie.tasks._settling import Settler, Try
 from coterie.tasks._store import Call, JobStore
 
-# A drain that makes this many tries, apart from those of the jobs that it began with, counts as endless.
-_TRIES_MAX = 10_000
+# A drain counts as endless after this many tries that enqueue a job or postpone their own, apart from those of the jobs
+# that it began with. That is twice as many as a job may have arguments.
+_TRIES_MAX = 20_000
+
+
+class _TimeIsUp(BaseException):
+    """Interrupts a task at its time limit. It is no `Exception`, because no task can catch the death of its process."""
 
 
 class Drain:
@@ -38,6 +44,7 @@ class Drain:
         self._stopped = threading.Event()
         # The jobs that cannot start in this process.
         self._stuck: set[str] = set()
+        self._tries_left = _TRIES_MAX
         self._delayed: list[tuple[StoredItem, JobStore]] = []
 
     def run(self) -> None:
@@ -82,30 +89,33 @@ class Drain:
 
     def _run_from(self, sources: Sequence[AllJobs], new_scope: Callable[[], LocalScope]) -> None:
         settlers = {it.store: Settler(it.store, it.queue, self._stopped, skips_delays=True) for it in sources}
-        tries_left = _TRIES_MAX + sum(source.count() * source.store.tries for source in sources)
+        for settler in settlers.values():
+            settler.on_blocked = self._stuck.add
+        self._tries_left += sum(source.count() * source.store.tries for source in sources)
         with new_scope() as scope:
             for store in self._stores:
                 for hook in store.process_hooks:
                     scope.enter(hook)
             while not self._stopped.is_set():
-                before = tries_left
+                has_taken = False
                 for source in sources:
                     if (item := source.take()) is None:
                         continue
                     store = source.store
                     settlers[store].run(item, functools.partial(self._run_one, store, new_scope()))
-                    tries_left -= 1
-                if tries_left < 0 and self._skips_delays:
+                    has_taken = True
+                if self._tries_left < 0 and self._skips_delays:
                     raise TaskError(
                         f"jobs are left after {_TRIES_MAX:,} tries: a task keeps enqueuing or postponing"
                     )
-                if tries_left == before and not (self._skips_delays and self._end_next_delay(sources)):
+                if not (has_taken or (self._skips_delays and self._end_next_delay(sources))):
                     return
 
     def _run_one(self, store: JobStore, scope: LocalScope, current: Try) -> Outcome:
         outcome = scope.run_try(store, current, lambda: None)
         if outcome.kind in ("unknown", "not started"):
             self._stuck.add(current.attempt.job)
+        self._tries_left -= outcome.kind == "postponed" or scope.has_enqueued
         return outcome
 
     def _end_next_delay(self, sources: Sequence[AllJobs]) -> bool:
@@ -116,7 +126,7 @@ class Drain:
                 (item, source.store)
                 for source in sources
                 for item in source.read()
-                if item.due
+                if item.due > 0
                 and not item.consumer
                 and item.name.decode() not in self._stuck
                 and task_of(item.value) not in paused[source]
@@ -136,6 +146,9 @@ class LocalScope(Scope):
     interruption: BaseException | None = None
     #: The time limit of tasks that have none of their own.
     time_limit: float | None = None
+    is_drained = True
+    #: Whether the try has enqueued a job.
+    has_enqueued = False
     _job = ""
 
     def call(self, function: Callable[..., Any], *args: object) -> Any:
@@ -157,10 +170,17 @@ class LocalScope(Scope):
                 on_start()
 
         self._job = current.attempt.job
-        outcome = run(store, current.attempt, self, report)
+        enqueue_listeners.append(self._note_enqueued)
+        try:
+            outcome = run(store, current.attempt, self, report)
+        finally:
+            enqueue_listeners.remove(self._note_enqueued)
         if self.interruption is not None:
             raise self.interruption
         return outcome
+
+    def _note_enqueued(self, _keys: object) -> None:
+        self.has_enqueued = True
 
     def call_task(self, call: Call) -> Any:
         if (process := simulated.current.process) is None:
@@ -181,8 +201,13 @@ class LocalScope(Scope):
             return self.call(function)
 
         def limited() -> object:
-            with (simulated.current.process or signals).alarm(limit, exceeded(limit)):
-                value = function()
+            alarm = _TimeIsUp()
+            try:
+                with (simulated.current.process or signals).alarm(limit, alarm):
+                    value = function()
+            finally:
+                if alarm.__traceback__ is not None:  # it was raised, whatever the task has made of it
+                    raise exceeded(limit).with_traceback(alarm.__traceback__) from None
             return within_limit(limit, value) if inspect.iscoroutine(value) else value
 
         return self.call(limited)

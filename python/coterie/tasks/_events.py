@@ -42,7 +42,11 @@ def report_to_sentry(end: TryEnd) -> None:
 def log_end(end: TryEnd) -> None:
     """Write the line of a try. That of a failure has the exception as ``exc_info``."""
     outcome = end.outcome
-    if outcome.kind == "done":
+    if outcome.returned:
+        _log.info("%s %s has returned the job %s", escape_line(end.task), end.job, outcome.returned)
+    elif outcome.kind == "canceled":
+        _log.info("%s %s is canceled after %.3f s", escape_line(end.task), end.job, end.seconds)
+    elif outcome.kind == "done":
         _log.info("%s %s is done after %.3f s", escape_line(end.task), end.job, end.seconds)
     elif outcome.kind == "postponed":
         _log.info("%s %s is postponed by %g s", escape_line(end.task), end.job, outcome.delay)

@@ -53,6 +53,15 @@ def concurrent_coroutine_hooks() -> list[Callable[[], object]]:
     return [_use_own_database_thread] if _uses_databases() else []
 
 
+def transaction_holds() -> Any:
+    """Return the module that ties jobs to transactions; None if this process has not used a database."""
+    if not _uses_databases():
+        return None
+    from coterie.tasks import _django_holds
+
+    return _django_holds
+
+
 # In tests
 
 

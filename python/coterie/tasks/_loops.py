@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import functools
 import threading
 import weakref
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, TypeVar
 
-from coterie._base.awaitables import in_thread
 from coterie._cluster.client import contexts_sync
 from coterie._cluster.client.connections import Connection
 from coterie._cluster.client.contexts_async import Context
@@ -17,11 +15,12 @@ from coterie._cluster.client.keyvalue_async import KeyValue
 from coterie._cluster.client.tasks import adapt_core
 from coterie._cluster.connect.following_cores import _FollowingCore
 from coterie._cluster.connect.hosted_sync import _HostedCore
-from coterie._cluster.recipes.queues.backlog import StoredItem
 from coterie._cluster.recipes.queues.producers_async import Producer, check_usable
 from coterie._cluster.recipes.queues.tested import note_enqueued
 from coterie.exceptions import StoppedError
 from coterie.tasks import _requests_async as requests
+from coterie.tasks._enqueuing_async import Enqueuer
+from coterie.tasks._new_jobs import NewJob
 from coterie.tasks._store import JobStore
 
 _T = TypeVar("_T")
@@ -37,39 +36,18 @@ class _Contexts(threading.local):
 _contexts = _Contexts()
 
 
-async def put(store: JobStore, value: bytes, options: dict[str, Any]) -> str:
-    """Do as `JobStore.put` does."""
-    if store.forward is not None:  # this process has no client, only a blocking pipe to its worker
-        return await in_thread(functools.partial(store.put, value, options))
+async def enqueue(store: JobStore, jobs: Sequence[NewJob]) -> list[str]:
+    """Do as `JobStore.enqueue` does, in a process that has a client."""
 
-    async def request(context: Context) -> bytes:
-        producer = await _producer_for(context, store, [value])
-        return await producer.put(value, **options, prefix=store.keys.prefix_for(value))
+    async def request(context: Context) -> list[str]:
+        check_usable(context)
+        await requests.reserve(context, store, store.space, store.size_of_jobs([job.item for job in jobs]))
+        siblings: Any = store.producer().siblings  # waking them never blocks
+        return await Enqueuer(context, store, Producer(context, store.keys, siblings)).add(jobs)
 
-    key = await _call(store, request)
-    note_enqueued(key)
-    return key.rpartition(b"/")[2].decode()
-
-
-async def add(store: JobStore, *items: StoredItem) -> None:
-    """Do as `JobStore.add` does."""
-    if store.forward is not None:
-        await in_thread(functools.partial(store.add, *items))
-        return
-
-    async def request(context: Context) -> None:
-        producer = await _producer_for(context, store, [item.value for item in items])
-        await producer.add([], store.keys.addition(*items))
-
-    await _call(store, request)
-    note_enqueued(*[item.key for item in items])
-
-
-async def _producer_for(context: Context, store: JobStore, values: list[bytes]) -> Producer:
-    check_usable(context)
-    await requests.reserve(context, store, store.space, store.size_of_jobs(values))
-    siblings: Any = store.producer().siblings  # waking them never blocks
-    return Producer(context, store.keys, siblings)
+    ids = await _call(store, request)
+    note_enqueued(*[store.keys.items + id.encode() for id in ids])
+    return ids
 
 
 async def wait_for_result(store: JobStore, job: str, limit: float | None) -> object:

@@ -36,6 +36,8 @@ _ANSWER_TIMEOUT = 300.0
 # in which the other jobs can end before their process is killed.
 _CANCEL_TIMEOUT = 1.0
 _NEIGHBOR_TIMEOUT = 5.0
+#: Seconds between two looks for running jobs that are canceled.
+STOP_INTERVAL = 0.25
 # The bytes that a pipe holds on every system, with a margin.
 _PIPE_BYTES = 4096
 # Held while a process starts, so that no forked process inherits the descriptors of one that is half started.
@@ -75,7 +77,7 @@ class _Slot:
 class JobProcess:
     """A process that runs `slots` jobs at a time.
 
-    One thread owns it, and follows it with `next_report`. Other threads may call `submit`, `request_stop` and `kill`.
+    One thread owns it, and follows it with `next_report`. Other threads may call `submit`, `stop_job`, `request_stop` and `kill`.
     """
 
     def __init__(self, store: JobStore, plan: Plan) -> None:
@@ -104,7 +106,7 @@ class JobProcess:
         # With one slot, nothing is canceled, and so there is nothing to wait for at a time limit.
         self._grace = _CANCEL_TIMEOUT if plan.slots > 1 else 0.0
         self._has_overdue_job = False
-        # When to look at the deadlines. No deadline that another thread sets is nearer than `_ANSWER_TIMEOUT`.
+        # When to look at the deadlines.
         self._check_at = 0.0
         self._stop_deadline = inf
         # Held while sending, so that no thread writes to a descriptor that another has closed.
@@ -167,7 +169,7 @@ class JobProcess:
             self._last_sent = tries[-1].attempt.job
             may_block = self._unread > _PIPE_BYTES
         if may_block:  # the caller also serves other processes
-            threading.Thread(target=self._send, args=[message], name="coterie-sender", daemon=True).start()
+            self._send_later(message)
         else:
             self._send(message)
         return True
@@ -177,7 +179,8 @@ class JobProcess:
         report = Report()
         try:
             while self.is_alive and not (report.endings or report.still_running):
-                if has_message := self._poll(max(self._check_at - time.monotonic(), 0)):
+                # Nothing wakes this thread when another one gives a job a deadline, so it does not wait long.
+                if has_message := self._poll(min(max(self._check_at - time.monotonic(), 0), STOP_INTERVAL)):
                     kind, content = self._receive()
                     if kind == "stopped":
                         self._await_exit()
@@ -191,6 +194,17 @@ class JobProcess:
         except (EOFError, OSError):
             self._note_death(report)
         return report
+
+    def stop_job(self, job: str) -> None:
+        """Let the time limit of a job end now, if it has started here."""
+        with self._lock:
+            if (slot := self._running.get(job)) is None or not slot.has_started:
+                return
+            is_first_request = slot.deadline > time.monotonic()
+            slot.deadline = min(slot.deadline, time.monotonic())
+            self._check_at = 0.0
+        if is_first_request and self.slots > 1:
+            self._send_later(pickle.dumps(("cancel", job)))
 
     def request_stop(self) -> None:
         """Ask a process without jobs to run the ends of its hooks, and exit."""
@@ -225,6 +239,9 @@ class JobProcess:
     def _send(self, message: bytes) -> None:
         with self._sending, contextlib.suppress(OSError):  # `next_report` notices the death
             self._connection.send_bytes(message)
+
+    def _send_later(self, message: bytes) -> None:
+        threading.Thread(target=self._send, args=[message], name="coterie-sender", daemon=True).start()
 
     def _receive(self) -> tuple[str, Any]:
         kind, content = self._connection.recv()

@@ -2,7 +2,8 @@
 
 The worker first sends a `Plan`. Each later message is a kind and its content:
 
-- From the worker: "run" with a list of `Attempt`, a "reply" to each call, and "stop" when no job runs and none follows.
+- From the worker: "run" with a list of `Attempt`, a "reply" to each call, "cancel" with a job of a process that has
+  several slots, and "stop" when no job runs and none follows.
 - From the process: "ready" with its warnings, or "not imported", "not ready" or "refused" with an `Outcome`. Then "progress" with a
   list of `Start`, `StageChange` and `End`, and "stopped" at last. At any time, "call" enqueues through the worker.
 

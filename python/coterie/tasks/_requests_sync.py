@@ -15,7 +15,7 @@ from coterie._cluster.client.rules import NO_RECORDS
 from coterie._cluster.client.watches_sync import Watch
 from coterie._cluster.recipes.queues.backlog import StoredItem
 from coterie.exceptions import CompactedError, QuotaError, RequestError
-from coterie.tasks._states import JobState, result_of
+from coterie.tasks._states import JobState, is_running, moved_to, result_of, state_of_outcome
 
 if TYPE_CHECKING:
     from coterie.tasks._store import JobStore, _Space
@@ -32,10 +32,11 @@ def wait_for_result(context: Context, store: JobStore, job: str, limit: float | 
     """Implement `Job.result`."""
     end = inf if limit is None else time.monotonic() + limit
     while True:
-        state = read_job(context, store, job)
+        is_late = time.monotonic() >= end
+        state = read_job(context, store, job, tells_running=is_late)
         if state.item is None or state.status == "failed":
             return result_of(job, state)
-        if time.monotonic() >= end:
+        if is_late:
             raise TimeoutError(f"the job {job} is still {state.status} after {limit:g} seconds")
         changes = context.core.watch(state.item.key, False, state.revision + 1, False)
         with Watch(changes) as watch, contextlib.suppress(CompactedError):
@@ -49,34 +50,50 @@ def _await_deletion(watch: Watch, end: float) -> None:
             return
 
 
-def read_job(context: Context, store: JobStore, job: str) -> JobState:
-    """Return the state of a job. It sends only reads, which add nothing to the members' log."""
-    while True:
+def read_job(context: Context, store: JobStore, job: str, *, tells_running: bool = True) -> JobState:
+    """Return the state of a job. It sends only reads, which add nothing to the members' log.
+
+    Without `tells_running`, which saves a request, a running job counts as waiting.
+    """
+    state: JobState | str = job
+    while isinstance(state, str):
         with contextlib.suppress(CompactedError):
-            state = _read_once(context, store, job)
-            break
+            state = _read_once(context, store, state, tells_running=tells_running)
     if state.status == "failed":
-        simulated.note_read_failure(job)
+        simulated.note_read_failure(state.job)
     return state
 
 
-def _read_once(context: Context, store: JobStore, job: str) -> JobState:
+def _read_once(context: Context, store: JobStore, job: str, *, tells_running: bool) -> JobState | str:
+    """Return the state of a job, or the id of the job that stands for it."""
     kv = context.kv
     results = kv.range(key := store.key("result", job), limit=1)
     revision = results.revision
     if results and results[0].key == key.encode():
-        return JobState("done", revision, result=results[0].value)
+        return JobState(job, "done", revision, result=results[0].value)
     for prefix in store.keys.item_prefixes:
         if live := kv.entry(prefix + job.encode(), revision=revision):
             item = StoredItem.of(live)
-            is_running = item.consumer and kv.entry(store.keys.consumer(item.consumer))
-            return JobState("running" if is_running else "waiting", revision, item)
+            runs = tells_running and item.consumer and is_running(item)
+            runs = runs and kv.entry(store.keys.consumer(item.consumer)) is not None
+            return JobState(job, "running" if runs else "waiting", revision, item)
+    return _read_ended(context, store, job, revision)
+
+
+def _read_ended(context: Context, store: JobStore, job: str, revision: int) -> JobState | str:
+    """Do as `_read_once` does, for a job that has neither an item nor a result."""
+    kv = context.kv
     if dropped := kv.entry(store.key("dropped", job), revision=revision):
-        return JobState("done", revision, dropped=dropped.value.decode())
+        return JobState(job, "done", revision, dropped=dropped.value.decode())
     if failed := kv.entry(store.key("failed", job), revision=revision):
-        return JobState("failed", revision, StoredItem.of(failed))
-    canceled = kv.entry(store.key("canceled", job), revision=revision)
-    return JobState("canceled" if canceled else "unknown", revision)
+        return JobState(job, "failed", revision, StoredItem.of(failed))
+    if kv.entry(store.key("canceled", job), revision=revision):
+        return JobState(job, "canceled", revision)
+    if moved := kv.entry(store.key("moved", job), revision=revision):
+        return moved.value.decode()
+    if outcome := kv.entry(store.keys.outcome(job), revision=revision):
+        return state_of_outcome(job, outcome.value, revision) or str(moved_to(outcome.value))
+    return JobState(job, "unknown", revision)
 
 
 def reserve(context: Context, store: JobStore, space: _Space, size: int) -> None:

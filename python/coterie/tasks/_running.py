@@ -13,14 +13,19 @@ import traceback
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from datetime import timedelta
+from math import inf
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Literal, NamedTuple
 
+from coterie._base.durations import in_seconds
+from coterie._base.types import float_or_nan
 from coterie._cluster.recipes.queues.backlog import REQUEST_MAX, checked_delay, described
-from coterie.exceptions import WorkerDiedError
+from coterie.exceptions import TaskError, WorkerDiedError
+from coterie.tasks._current import Run, RunningJob, current, current_job  # noqa: F401 - pickles of 0.10.0 name it here
 from coterie.tasks._exceptions import ExceptionRecord, record_exception
+from coterie.tasks._states import ERROR
 from coterie.tasks._store import Attempt, Call, Hook, JobStore, UnknownTaskError, is_generator
-from coterie.tasks._values import decoded, encode_result, to_json
+from coterie.tasks._values import JobReference, decode_result, decoded, encode_result, is_in_queue, to_json
 
 # The characters of a traceback that are kept. Its end says the most.
 _TRACE_MAX = 16_000
@@ -43,6 +48,8 @@ Reporter = Callable[[Call, Stage], object]
 class Postpone(Exception):  # noqa: N818 - it is not an error
     """Raise this exception in a task to run the job again after `delay` seconds, without using up a try.
 
+    A delay below zero means at once. Unlike a retry, the next run enqueues its children again.
+
     Examples
     --------
     >>> from coterie.tasks import Postpone
@@ -52,55 +59,30 @@ class Postpone(Exception):  # noqa: N818 - it is not an error
 
     def __init__(self, delay: float | timedelta) -> None:
         super().__init__(delay)
-        self.delay = checked_delay("delay", delay)
+        self.delay = delay_or_now("delay", delay)
 
 
-class RunningJob(NamedTuple):
-    """The job that a task or a hook is running for. Returned by `current_job`.
-
-    Attributes
-    ----------
-    id : str
-        The job's `Job.id`, which is the same in all its tries.
-    task : str
-        The name of the task.
-    try_number : int
-        The number of this try, from 1.
-    tries : int
-        How many tries the job has in all.
-
-    Examples
-    --------
-    >>> from coterie.tasks import RunningJob
-    >>> job = RunningJob("1f", "charge", try_number=5, tries=5)
-    >>> job.try_number == job.tries  # the last try
-    True
-    """
-
-    id: str
-    task: str
-    try_number: int
-    tries: int
-
-
-_current = contextvars.ContextVar[RunningJob | None]("coterie.tasks.current_job", default=None)
-
-
-def current_job() -> RunningJob | None:
-    """Return the job that the calling code runs for; None outside of a job, as when a task is called directly.
+class Fail(Exception):  # noqa: N818 - it is a command, as `Postpone` is
+    """Raise this exception in a task to fail the job without further tries.
 
     Examples
     --------
     >>> import coterie
-    >>> from coterie.tasks import Tasks, current_job
+    >>> from coterie.tasks import Fail, Tasks
+    >>> def charge():
+    ...     raise Fail("declined")
     >>> with coterie.connect("memory:") as client:
     ...     tasks = Tasks("shop", client)
-    ...     job = tasks.task(lambda: current_job().try_number).enqueue()
+    ...     job = tasks.task(charge).enqueue()
     ...     tasks.drain()
-    ...     print(job.result(), current_job())
-    1 None
+    ...     print(job.info().tries, job.info().error)
+    1 Fail: declined
     """
-    return _current.get()
+
+
+def delay_or_now(name: str, delay: float | timedelta) -> float:
+    """Return the seconds of a delay, or 0 if it has passed."""
+    return checked_delay(name, 0.0 if -inf < float_or_nan(in_seconds(delay)) < 0 else delay)
 
 
 class Outcome(NamedTuple):
@@ -110,7 +92,7 @@ class Outcome(NamedTuple):
     that the function was not called.
     """
 
-    kind: Literal["done", "postponed", "failed", "given up", "unknown", "not started"]
+    kind: Literal["done", "postponed", "failed", "given up", "unknown", "not started", "canceled"]
     #: The failure in one line, or why a job that is done has no result.
     reason: str = ""
     #: The path of the exception's class, and its traceback.
@@ -122,6 +104,12 @@ class Outcome(NamedTuple):
     exception: ExceptionRecord | None = None
     #: Whether the try's process or worker has ended first, so that no hook has seen this outcome.
     is_interrupted: bool = False
+    #: The id of the job that the function has returned in place of a result.
+    returned: str = ""
+    #: The last progress that the try has reported, encoded.
+    progress: bytes = b""
+    #: For a try that has raised `Postpone`: whether it has recorded children.
+    has_children: bool | None = None
 
 
 _LOSS = "its worker died or was disconnected"
@@ -180,13 +168,16 @@ async def within_limit(limit: float | None, coroutine: Awaitable[object], *, ste
     timer = loop.call_later(limit / steps, count_down, steps - 1)
     try:
         async with timeout:
-            return await coroutine
+            value = await coroutine
     except TimeoutError as error:
         if timeout.expired():
             raise exceeded(limit) from error.__cause__  # the cancellation shows where the task was
         raise
     finally:
         timer.cancel()
+    if timeout.expired():  # the task has swallowed its cancellation
+        raise exceeded(limit)
+    return value
 
 
 class _Wakeup(asyncio.Future[None]):
@@ -204,6 +195,9 @@ class Scope(contextlib.ExitStack):
 
     One asyncio task awaits them all, so that a hook may hold a timeout or a task group across its ``yield``.
     """
+
+    #: Whether no other job can run while one runs in this scope.
+    is_drained = False
 
     def __init__(self, run: Callable[[Coroutine[Any, Any, Any]], Any], context: contextvars.Context) -> None:
         super().__init__()
@@ -342,7 +336,7 @@ def prepare_call(
 ) -> Call | Outcome:
     """Find the task of a job, which may import it. Return the outcome of a try that cannot start."""
     try:
-        job = decoded(attempt.value)
+        job = decoded(attempt.value, functools.partial(_argument, attempt))
     except (ValueError, RecursionError) as error:
         return outcome_of("given up", ValueError(f"the item {attempt.value[:200]!r} is not a job: {error}"))
     try:
@@ -353,15 +347,26 @@ def prepare_call(
     return LOST_WORKER if attempt.number > call.tries else call
 
 
+def _argument(attempt: Attempt, job: str) -> object:
+    value = (attempt.arguments or {})[job]
+    return TaskError(value[len(ERROR) :].decode()) if value.startswith(ERROR) else decode_result(value)
+
+
+def _new_run(store: JobStore, attempt: Attempt, call: Call, *, is_drained: bool) -> Run:
+    job = RunningJob(store.public_id(attempt.job), call.task.name, attempt.number, call.tries)
+    return Run(store, attempt.job, job, is_drained=is_drained)
+
+
 def run_call(store: JobStore, attempt: Attempt, call: Call, scope: Scope, report: Reporter) -> Outcome:
     """Call a task inside its hooks, from a thread that runs no event loop."""
     process = os.getpid()
     stage: Stage = "not started"
     if hooks := (*store.job_hooks, *call.hooks):
         report(call, stage)
+    run = _new_run(store, attempt, call, is_drained=scope.is_drained)
     try:
         with scope:
-            scope.call(_current.set, RunningJob(attempt.job, call.task.name, attempt.number, call.tries))
+            scope.call(current.set, run)
             for hook in hooks:
                 scope.enter(hook)
             report(call, stage := "failed")
@@ -376,14 +381,16 @@ def run_call(store: JobStore, attempt: Attempt, call: Call, scope: Scope, report
             if hooks or not isinstance(call.value, _SCALARS):
                 report(call, stage)
     except BaseException as error:  # noqa: BLE001 - even `SystemExit` only fails the try
-        return _outcome_of_error(stage, error)
-    return _outcome_of_result(call)
+        return _outcome_of_error(run, stage, error)
+    finally:
+        run.end()
+    return _outcome_of_result(run, call)
 
 
 async def run_call_in_loop(store: JobStore, attempt: Attempt, call: Call, limit: float | None) -> Outcome:
     """Do as `run_call` does, in an asyncio task of its own. The task and its hooks must be asynchronous."""
     stage: Stage = "not started"
-    _current.set(RunningJob(attempt.job, call.task.name, attempt.number, call.tries))
+    current.set(run := _new_run(store, attempt, call, is_drained=False))
     try:
         async with contextlib.AsyncExitStack() as stack:
             for hook in (*store.job_hooks, *call.hooks):
@@ -393,8 +400,10 @@ async def run_call_in_loop(store: JobStore, attempt: Attempt, call: Call, limit:
             call.value = await within_limit(limit, coroutine, steps=SHARED_LIMIT_STEPS)
             stage = "given up"
     except BaseException as error:  # noqa: BLE001 - even `SystemExit` only fails the try
-        return _outcome_of_error(stage, error)
-    return _outcome_of_result(call)
+        return _outcome_of_error(run, stage, error)
+    finally:
+        run.end()
+    return _outcome_of_result(run, call)
 
 
 async def _enter_in_loop(stack: contextlib.AsyncExitStack, hook: Hook) -> None:
@@ -413,21 +422,31 @@ async def _call_in_loop(function: Callable[..., Any], *args: object) -> Any:
     return await value if inspect.iscoroutine(value) else value
 
 
-def _outcome_of_error(stage: Stage, error: BaseException) -> Outcome:
+def _outcome_of_error(run: Run, stage: Stage, error: BaseException) -> Outcome:
+    if run.violation is not None:
+        return outcome_of("given up", run.violation)
     if stage != "given up" and (delay := postponement(error)) is not None:
-        return Outcome("postponed", delay=delay)
-    return outcome_of(stage, error)
+        return Outcome("postponed", delay=delay, has_children=run.has_records)
+    return outcome_of("given up" if is_final(error) else stage, error)._replace(progress=run.progress)
 
 
-def _outcome_of_result(call: Call) -> Outcome:
+def _outcome_of_result(run: Run, call: Call) -> Outcome:
+    if run.violation is not None:
+        return outcome_of("given up", run.violation)
+    if isinstance(job := call.value, JobReference) and is_in_queue(job, run.store):
+        if job.id == run.name:
+            return outcome_of(
+                "given up", ValueError("a job cannot return itself: raise Postpone to run it again")
+            )
+        return Outcome("done", returned=job.id)
     # Only now is it known that a decorator passes the generator on, and does not run it.
     if isinstance(call.value, _GENERATORS) and is_generator(inspect.unwrap(call.task.function)):
         problem = f"the task {call.task.name!r} is a generator function: return a list instead of using yield"
         return outcome_of("given up", TypeError(problem))
     try:
-        return Outcome("done", result=encoded_result(call))
+        return Outcome("done", result=encoded_result(call), progress=run.progress)
     except Exception as error:  # noqa: BLE001 - a value's own methods may raise anything
-        return Outcome("done", described(error))
+        return Outcome("done", described(error), progress=run.progress)
 
 
 def encoded_result(call: Call) -> bytes:
@@ -436,6 +455,13 @@ def encoded_result(call: Call) -> bytes:
     if len(result := encode(call.value)) > REQUEST_MAX:
         raise ValueError(f"the result has {len(result):,} bytes, and the limit is 1.5 MB")
     return result
+
+
+def is_final(error: BaseException) -> bool:
+    """Return whether an exception is a `Fail`, or a group that contains one."""
+    return isinstance(error, Fail) or (
+        isinstance(error, BaseExceptionGroup) and error.subgroup(Fail) is not None
+    )
 
 
 def postponement(error: BaseException) -> float | None:

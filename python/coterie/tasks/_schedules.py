@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import logging
 import time
@@ -11,9 +12,9 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from coterie._cluster.client.arguments import refused, text
 from coterie._cluster.client.cores import OUTAGES, Compare, Step
-from coterie._cluster.recipes.queues.backlog import PARKED, StoredItem
+from coterie._cluster.recipes.queues.backlog import StoredItem
 from coterie._cluster.recipes.queues.queues_sync import producer_of
-from coterie.exceptions import ConfigError, QuotaError
+from coterie.exceptions import CompactedError, ConfigError, QuotaError
 from coterie.tasks._store import JobStore, TaskSpec
 from coterie.tasks._values import decoded
 
@@ -136,7 +137,9 @@ class Scheduler:
             return last_schedule == schedule or queue.add(conditions, steps)
         steps.append(("put", key, repr(start).encode()))
         group = _group_of(store, task)
-        earlier = [*map(StoredItem.of, store.client.kv.range(group))]
+        # A job that returns another moves to the second prefix, and never back.
+        groups = [group, store.keys.item_prefixes[1] + group.removeprefix(store.keys.items)]
+        earlier, _ = queue.read_groups(groups)
         # A period that began before its schedule existed was not missed. Releases before 0.7.0 stored no schedule.
         is_new = last_schedule not in (None, schedule) or (last is None and task.cron is not None)
         lateness = time.time() - start
@@ -144,19 +147,20 @@ class Scheduler:
         if is_due and lateness > task.max_lateness:
             _log.warning("%s gets no job for a period that began %.0f seconds ago", task.name, lateness)
         elif is_due and not earlier:
-            steps += store.keys.addition(store.keys.new_item(task.encoded((), {}), task.priority, 0.0, group))
+            value, _ = task.encoded((), {}, None, time.time())
+            steps += store.keys.addition(store.keys.new_item(value, task.priority, 0.0, group))
         if not queue.add(conditions, steps):
             return False
         for item in earlier:
             _log.info("%s gets no new job, because %s has not ended", task.name, item.name.decode())
-            if item.due not in (0, PARKED) and not item.consumer:
+            if item.delayed_until and not item.consumer:
                 store.make_due(item)  # or a delay that a wrong clock has set would stop the schedule
         return True
 
 
 def is_too_late(store: JobStore, item: StoredItem) -> bool:
     """Return whether a job that has never started is a periodic one, and has exceeded its task's `max_lateness`."""
-    if item.due not in (0, PARKED) or len(item.name) <= _UNGROUPED_NAME:  # most jobs need no decoding
+    if len(item.name) <= _UNGROUPED_NAME:  # most jobs need no decoding
         return False
     try:
         task = store.tasks[decoded(item.value)["task"]]
@@ -168,7 +172,15 @@ def is_too_late(store: JobStore, item: StoredItem) -> bool:
     period = store.client.kv.entry(store.key("period", task.name))
     if period is None or item.created > period.mod_revision:
         return False
-    return time.time() > float(period.value) + task.max_lateness
+    return time.time() > float(period.value) + task.max_lateness and not _was_postponed(store, item)
+
+
+def _was_postponed(store: JobStore, item: StoredItem) -> bool:
+    """Return whether a periodic job had a delay before it was taken, or that cannot be known."""
+    with contextlib.suppress(CompactedError):
+        previous = store.client.kv.entry(item.key, revision=item.revision - 1)
+        return previous is not None and StoredItem.of(previous).delayed_until is not None
+    return True
 
 
 def _group_of(store: JobStore, task: TaskSpec) -> bytes:

@@ -15,22 +15,36 @@ from collections.abc import Callable, Iterator, Sequence
 from math import inf
 from typing import Any
 
-from coterie._cluster.client.cores import OUTAGES, STEPS_MAX, Step
+from coterie._cluster.client.cores import OUTAGES, STEPS_MAX, Compare, Step
+from coterie._cluster.client.threads import try_spawn
 from coterie._cluster.connect.interface_sync import WorkItem, WorkQueue
 from coterie._cluster.recipes.caches.results import size_of
+from coterie._cluster.recipes.followers_sync import persist
 from coterie._cluster.recipes.queues.backlog import (
     REQUEST_MAX,
+    ItemEnd,
     Return,
+    Rewrite,
     StoredItem,
     due_after,
     refused_ticket,
+    rules_of,
     task_of,
     unchanged,
 )
-from coterie._cluster.recipes.queues.items import count_as_try, stored_item_of
+from coterie._cluster.recipes.queues.items import count_as_try, return_later, stored_item_of
 from coterie._cluster.recipes.queues.queues_sync import consumer_of
 from coterie._cluster.recipes.queues.workers import BATCH_MAX, BatchTaker, Result
-from coterie.exceptions import CompactedError, LockLostError, RequestError, StoppedError
+from coterie.exceptions import (
+    CompactedError,
+    CoterieError,
+    LockLostError,
+    QuotaError,
+    RequestError,
+    StoppedError,
+)
+from coterie.tasks import _endings as ends, _steering as steering
+from coterie.tasks._chores import Cancel, Chores, Verdict
 from coterie.tasks._events import (
     Listener,
     TryEnd,
@@ -41,8 +55,10 @@ from coterie.tasks._events import (
     report_to_sentry,
 )
 from coterie.tasks._exceptions import rebuild_exception
+from coterie.tasks._records import encode_record
 from coterie.tasks._running import LOST_WORKER, Outcome
 from coterie.tasks._schedules import is_too_late
+from coterie.tasks._states import dropped_outcome
 from coterie.tasks._store import Attempt, JobStore
 from coterie.tasks._values import to_json
 
@@ -62,7 +78,7 @@ _LOG_INTERVAL = 60.0
 _STARTS_MAX = STEPS_MAX // 4
 _BATCH_BYTES_MAX = REQUEST_MAX // 2
 # An upper estimate of the bytes that the end of a job needs besides its values.
-_END_OVERHEAD = 512
+_END_OVERHEAD = 1024
 
 
 class Try:
@@ -78,6 +94,13 @@ class Try:
         self.tries = 0
         #: Whether the previous try has ended with the loss of its worker.
         self.follows_loss = False
+        #: Whether the job was taken only to end it, and whether it was canceled while it ran.
+        self.is_chore = False
+        self.is_stopped = False
+        #: The job that its function has returned.
+        self.returned = ""
+        #: Why the previous try has failed, if it has.
+        self.last_error = ""
         #: The entry of this try in the job's history.
         self.record: dict[str, Any] = {"worker": attempt.worker, "started": attempt.started}
 
@@ -117,7 +140,11 @@ class Settler:
         self._worker = f"{socket.gethostname()}:{os.getpid()}"
         self.queue = queue
         self.taker = BatchTaker(queue)
+        self._chores = Chores(store, queue)
         consumer_of(queue).on_obstacles = self._log_obstacles
+        consumer_of(queue).failure_of = self._failure_of_lost
+        #: Called with each job that is given back, because it waits for a job of which the scheduler does not know.
+        self.on_blocked: Callable[[str], None] = lambda _: None
         self.listeners: list[Listener] = [report_to_sentry, log_end]
         #: The tries that have begun and not ended, by job. The lock also guards their lists of items.
         self.running: dict[str, Try] = {}
@@ -142,7 +169,7 @@ class Settler:
     # Beginning
 
     def begin(self, item: WorkItem) -> Try | None:
-        """Return the try for an item. Return None if its job is running here already, or is too late to run."""
+        """Return the try for an item. Return None if its job is running here already, or is not to run."""
         stored = stored_item_of(item)
         job = stored.name.decode()
         current = Try(self, item, Attempt(job, item.tries, item.value, self._worker, time.time(), []))
@@ -151,19 +178,55 @@ class Settler:
                 earlier.items.append(item)
                 return None
         try:
+            if stored.key.startswith(self._store.keys.item_prefixes[1]) and (rules := rules_of(item.value)):
+                if not self._obey(current, self._chores.decide(stored, rules)):
+                    return None
+            elif item.tries == 1 and is_too_late(self._store, stored):
+                self._obey(current, Cancel("it is too late"))
+                return None
             if item.tries > 1:
                 current.attempt.history.extend(self._history(job, item.tries))
                 current.follows_loss = self._was_held(stored)
-            elif is_too_late(self._store, stored):
-                _log.warning(
-                    "%s %s is canceled, because it is too late", escape_line(task_of(item.value)), job
+                current.last_error = (
+                    LOST_WORKER.reason if current.follows_loss else self._note(job, "error").decode()
                 )
-                self._end_items(current, self._cancel)
-                return None
         except BaseException as error:
-            self._abandon(current, error)
-            raise
+            while (taken := self._next_item(current)) is not None:
+                return_later(taken)
+            if not isinstance(error, OUTAGES):
+                raise
+            _log.warning("%s starts when the cluster is back: %s", job, error)
+            return None
         return current
+
+    def _obey(self, current: Try, verdict: Verdict) -> bool:
+        """End the item of a job that is not to run, and return whether it is."""
+        if isinstance(verdict, dict):
+            current.attempt = current.attempt._replace(arguments=verdict)
+            return True
+        current.is_chore = True
+        stored = stored_item_of(current.items[0])
+        job = current.attempt.job
+        if isinstance(verdict, Outcome):
+            current.last_error = self._note(job, "error").decode()
+            self.end([(current, verdict._replace(progress=self._note(job, "progress")))])
+        elif isinstance(verdict, Cancel):
+            _log.warning(
+                "%s %s is canceled, because %s", escape_line(task_of(stored.value)), job, verdict.reason
+            )
+            steps = steering.cancellation(self._store, stored.untried(), self._note(job, "progress"))
+            self._end_items(current, functools.partial(_end, Rewrite(steps, None)))
+            steering.cancel_relatives(self._store, job, [], functools.partial(self._chores.links, revision=0))
+        else:
+            self._end_items(current, functools.partial(_end, verdict))
+            if isinstance(verdict, Return) and not verdict.has_failed:
+                self.on_blocked(job)
+        return False
+
+    def _note(self, job: str, name: str) -> bytes:
+        with contextlib.suppress(*OUTAGES):
+            return self._store.client.kv.get(self._store.keys.note(job, name)) or b""
+        return b""
 
     def store_starts(self, tries: Sequence[Try]) -> None:
         """Add running tries to the histories of their jobs."""
@@ -188,8 +251,13 @@ class Settler:
 
     def end(self, endings: Sequence[Ending], finish: Finisher | None = None) -> None:
         """Emit the events of tries, and store their ends. Those of successful jobs share a call of `finish`."""
+        endings = [
+            (it, Outcome("canceled", returned=outcome.returned) if it.is_stopped else outcome)
+            for it, outcome in endings
+        ]
         try:
             for current, outcome in endings:
+                current.returned = outcome.returned
                 self._announce(current, outcome)
             finished = self._finish_together(
                 [each for each in endings if each[1].result], finish or self._finish_only
@@ -204,6 +272,24 @@ class Settler:
                 self._abandon(current, error)
             raise
 
+    def find_stopped(self) -> list[str]:
+        """Return the running jobs that have been canceled."""
+        if not self.running:
+            return []
+        try:
+            entries = self._store.client.kv.range(
+                self._store.key("stop", ""), keys_only=True, timeout=INTERVAL
+            )
+        except CoterieError:  # the threads that take and end jobs report it
+            return []
+        tries = [*filter(None, (self.running.get(it.key.rpartition(b"/")[2].decode()) for it in entries))]
+        for current in tries:
+            current.is_stopped = True
+        return [current.attempt.job for current in tries]
+
+    def _failure_of_lost(self, item: StoredItem, reason: str) -> ItemEnd:
+        return ends.failure(self._store, item, reason, {"started": item.started, "finished": time.time()})
+
     def note_exhausted(self, item: StoredItem) -> None:
         """Emit the event of a job that the queue has failed, because its last try was lost with its worker."""
         if item.consumer and (job := item.name.decode()) not in self.running:
@@ -217,7 +303,9 @@ class Settler:
         return end
 
     def _announce(self, current: Try, outcome: Outcome) -> None:
-        if outcome.kind in ("unknown", "not started") or (outcome.kind == "postponed" and not current.tries):
+        if current.is_chore or outcome.kind in ("unknown", "not started"):
+            return
+        if outcome.kind == "postponed" and not current.tries:
             return
         attempt = current.attempt
         now = time.time()
@@ -239,8 +327,8 @@ class Settler:
         while (item := self._next_item(current)) is not None:
             try:
                 with item:
-                    if store_end is None:
-                        item.postpone(0)  # it was taken for the next try
+                    if store_end is None or item.value != current.attempt.value:
+                        item.postpone(0)  # it was taken for the next try, or for a chore
                     else:
                         count_as_try(item, current.attempt.number)
                         store_end(item)
@@ -252,8 +340,24 @@ class Settler:
                 _log.warning(
                     "the end of %s is stored when the cluster is back: %s", current.attempt.job, error
                 )
-        if lost is not None:
-            _log.warning("%s", lost)
+        if lost is None or current.is_chore:
+            return
+        try:
+            self._after_loss(current, lost)
+        except OUTAGES:
+            try_spawn(persist, self._after_loss, current, lost)
+
+    def _after_loss(self, current: Try, error: LockLostError) -> None:
+        """End a job whose item has changed because it was canceled. Otherwise, it has gone to another worker."""
+        store = self._store
+        job = current.attempt.job
+        entry = store.client.kv.entry(store.keys.item_prefixes[1] + job.encode())
+        if entry is None or "canceled" not in rules_of((item := StoredItem.of(entry)).value):
+            _log.warning("%s", error)
+            return
+        steering.remove_canceled(store, item, self._note(job, "progress"))
+        if current.returned:
+            store.cancel(current.returned, running=True)
 
     def _next_item(self, current: Try) -> WorkItem | None:
         """Remove the next item from a try. After the last one, the job is no longer running."""
@@ -289,15 +393,24 @@ class Settler:
             values.append(
                 (store.key("history", job), _encode_history(current, is_last=True), store.result_ttl)
             )
+        else:
+            values.append((store.key("record", job), _encode_record(current, outcome), store.result_ttl))
         return values
 
     def _finish_only(self, results: Sequence[Result]) -> Sequence[bool]:
         return self.taker.exchange(results, 0)[0]
 
     def _store_end(self, current: Try, outcome: Outcome, item: WorkItem) -> None:
+        store = self._store
+        stored = stored_item_of(item)
         if outcome.kind == "done":
-            self._finish(item, current, outcome)
-        elif outcome.kind == "postponed":
+            (self._forward if outcome.returned else self._finish)(item, current, outcome)
+        elif outcome.has_children is not None:
+            _end(ends.postponement(store, stored, outcome.delay, has_children=outcome.has_children), item)
+        elif outcome.kind in (
+            "postponed",
+            "canceled",
+        ):  # the item of a canceled job has changed, so this fails
             item.postpone(outcome.delay)
         elif outcome.kind in ("unknown", "not started"):
             self._refuse(item, current, outcome)
@@ -305,57 +418,96 @@ class Settler:
             if current.tries:
                 self._keep_history(current)
             if _is_final_failure(current, outcome):
-                self._fail(item, current, outcome.reason)
-            else:
-                delay = self._store.retry_delay(current.task, current.attempt.number)
-                item.give_back(delay=0.0 if self._skips_delays else delay, reason=outcome.reason)
+                failed = stored if current.tries else stored.untried()
+                _end(ends.failure(store, failed, outcome.reason, current.record), item)
+                return
+            with contextlib.suppress(RequestError, *OUTAGES):  # the log has the reason too
+                reason = outcome.reason[:300].encode(errors="backslashreplace")
+                store.write([("put", store.keys.note(current.attempt.job, "error"), reason)])
+            delay = store.retry_delay(current.task, current.attempt.number)
+            item.give_back(delay=0.0 if self._skips_delays else delay, reason=outcome.reason)
 
     def _finish(self, item: WorkItem, current: Try, outcome: Outcome) -> None:
         store = self._store
         job = current.attempt.job
+        result: bytes | None = b""
         while True:
             try:
                 self._keep_history(current, is_last=True)
-                self._keep_result(job, outcome)
+                result = self._keep_result(current, outcome)
                 break
             except OUTAGES:
                 if self._aborted.wait(INTERVAL):
                     break
+        if result is None:
+            _log.warning(
+                "%s has succeeded too late: it was canceled, or others have acted on its failure", job
+            )
+            item.postpone(0)  # its item has changed, so this fails
+            return
+        # If no job needs this key, it is garbage.
+        kept: list[Step] = [("put", store.keys.outcome(job), result)] if result else []
+        removal = store.keys.removal(stored := stored_item_of(item))
         try:
-            item.done()
+            _end(Rewrite([*removal, *kept], None), item)
         except LockLostError:
             # The job succeeded, but an outage made the queue count this try as failed. Remove the job so that it is not
             # retried, and delete any record of its failure.
-            steps: list[Step] = [("delete", store.key(part, job), False) for part in ("failed", "trace")]
-            store.commit([], [*store.keys.removal(stored_item_of(item)), *steps])
+            keys = {
+                stored.key,
+                *(prefix + stored.name for prefix in (*store.keys.item_prefixes, store.keys.failed)),
+            }
+            steps: list[Step] = [
+                ("delete", key, False) for key in sorted({*keys, store.keys.traces + stored.name})
+            ]
+            with contextlib.suppress(QuotaError):
+                store.write(kept)
+            store.write([*steps, *removal[1:]])
 
-    def _keep_result(self, job: str, outcome: Outcome) -> None:
+    def _keep_result(self, current: Try, outcome: Outcome) -> bytes | None:
+        """Store a job's result, or why it has none. Return its outcome; None if it is too late for a success."""
+        store = self._store
+        job = current.attempt.job
+        if not store.commit(conditions := self._is_in_time(job), [])[0]:
+            return None
+        if not store.keeps_history:
+            with contextlib.suppress(QuotaError):
+                store.keep("record", job, _encode_record(current, outcome))
         reason = outcome.reason
         if not reason:
             try:
-                self._store.keep("result", job, outcome.result)
+                is_stored, *_ = store.commit(conditions, [store.step_to_keep("result", job, outcome.result)])
             except (*OUTAGES, StoppedError):
                 raise
             except RequestError as error:
                 reason = str(error)
-        if reason:
-            _log.warning("the result of %s is dropped: %s", job, escape_line(reason))
-            # The job is done even without this key, because finishing a job frees space in the store.
-            with contextlib.suppress(RequestError):
-                self._store.keep("dropped", job, reason[:300].encode(errors="backslashreplace"))
+            else:
+                return outcome.result if is_stored else None
+        _log.warning("the result of %s is dropped: %s", job, escape_line(reason))
+        # The job is done even without this key, because finishing a job frees space in the store.
+        with contextlib.suppress(RequestError):
+            store.keep("dropped", job, reason[:300].encode(errors="backslashreplace"))
+        return dropped_outcome(reason)
 
-    def _fail(self, item: WorkItem, current: Try, reason: str) -> None:
-        stored = stored_item_of(item)
-        with contextlib.suppress(RequestError, *OUTAGES):  # the failure still has its reason
-            self._store.reserve(len(trace := to_json(current.record)))
-            self._store.client.kv.put(self._store.keys.traces + stored.name, trace)
-        failure = (stored if current.tries else stored.untried()).failed(reason)
-        item._end(Return(failure, has_failed=True))  # noqa: SLF001 - users cannot fail an item before its last try
+    def _is_in_time(self, job: str) -> list[Compare]:
+        """Return the conditions that a job was not canceled, and that nobody has acted on its failure."""
+        keys = self._store.key("stop", job), self._store.keys.note(job, "final")
+        return [("version", "==", key, False, 0) for key in keys]
 
-    def _cancel(self, item: WorkItem) -> None:
-        with contextlib.suppress(RequestError, *OUTAGES):
-            self._store.keep("canceled", stored_item_of(item).name.decode(), b"")
-        item.done()
+    def _forward(self, item: WorkItem, current: Try, outcome: Outcome) -> None:
+        """Let a job wait for the job that it has returned, also if an outage has made the queue count the try as failed."""
+        store = self._store
+        started = current.attempt.started
+        try:
+            _end(ends.forwarding(store, stored_item_of(item), outcome.returned, started), item)
+        except LockLostError:
+            state = store.read(job := current.attempt.job)
+            if state.item is None or state.job != job or "returned" in rules_of(state.item.value):
+                raise
+            steps = [*ends.forwarding(store, state.item, outcome.returned, started).steps]
+            steps += [("delete", store.keys.traces + state.item.name, False)]
+            if not store.producer().add([unchanged(state.item), *self._is_in_time(job)], steps):
+                raise
 
     def needs_turn(self, value: bytes) -> bool:
         """Return whether the job in the value of an item has a rate limit."""
@@ -370,7 +522,7 @@ class Settler:
         with contextlib.suppress(RequestError, *OUTAGES):  # the log has the reason too
             ticket = refused_ticket(self._store.client.kv.get(key, b""), due, outcome.reason)
             self._store.commit([unchanged(stored)], [("put", key, ticket)])
-        item._end(Return(stored.untried()._replace(due=due)))  # noqa: SLF001 - the time must be the ticket's
+        _end(Return(stored.untried()._replace(due=due)), item)  # the time must be the ticket's
 
     def _log_obstacles(self, obstacles: dict[str, str]) -> None:
         """Log those of the scheduler's reasons for holding jobs back that need an operator."""
@@ -446,6 +598,19 @@ class Settler:
             _log.warning("the history of %s is not stored: %s", job, error)
 
 
+def _end(end: ItemEnd, item: WorkItem) -> None:
+    item._end(end)  # noqa: SLF001 - users can end an item only in a few ways
+
+
+def _encode_record(current: Try, outcome: Outcome) -> bytes:
+    attempt = current.attempt
+    started = rules_of(attempt.value).get("started") if current.is_chore else attempt.started
+    tries = attempt.number - current.is_chore
+    return encode_record(
+        "done", attempt.value, tries, (started, time.time()), current.last_error, outcome.progress
+    )
+
+
 def _encode_history(current: Try, *, is_last: bool) -> bytes:
     """Return the tries so far. After the last one, add the call, because the job's item is about to be deleted."""
     attempt = current.attempt
@@ -467,7 +632,7 @@ def _split_into_batches(endings: Sequence[Ending]) -> Iterator[list[Ending]]:
     batch: list[Ending] = []
     size = 0
     for current, outcome in endings:
-        own_size = len(current.attempt.value) + len(outcome.result) + _END_OVERHEAD
+        own_size = len(current.attempt.value) + len(outcome.result) + len(outcome.progress) + _END_OVERHEAD
         if batch and (len(batch) == BATCH_MAX or size + own_size > _BATCH_BYTES_MAX):
             yield batch
             batch = []

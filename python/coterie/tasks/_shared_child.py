@@ -18,12 +18,12 @@ from typing import Any
 
 from coterie.exceptions import StoppedError
 from coterie.tasks import _framework as framework
+from coterie.tasks._current import current
 from coterie.tasks._protocol import End, Progress, WorkerConnection
 from coterie.tasks._running import (
     SHARED_LIMIT_STEPS,
     Outcome,
     Scope,
-    current_job,
     prepare_call,
     run_call,
     run_call_in_loop,
@@ -51,6 +51,9 @@ class SharedChild:
         loop.set_default_executor(self._executor)
         # The loop keeps only weak references to its tasks.
         self._tasks: set[asyncio.Task[None]] = set()
+        # The asyncio task that awaits the coroutine of each job, and the jobs that the worker has asked to stop.
+        self._awaiting: dict[str, asyncio.Task[Any] | None] = {}
+        self._canceled: set[str] = set()
         self._outbox: SimpleQueue[Progress] = SimpleQueue()
         self._replies: SimpleQueue[object] = SimpleQueue()
 
@@ -74,6 +77,8 @@ class SharedChild:
             kind, content = message
             if kind == "reply":
                 self._replies.put(content)
+            elif kind == "cancel":
+                self._loop.call_soon_threadsafe(self._cancel, content)
             else:
                 self._start(store, content, context)
         # A thread that a job has left may be waiting for a reply, which this thread no longer passes on.
@@ -81,6 +86,13 @@ class SharedChild:
             StoppedError("the jobs have ended, and the client of their worker cannot leave the worker")
         )
         self._worker.refuse_calls()
+
+    def _cancel(self, job: str) -> None:
+        """Cancel the coroutine of a job, if it has one. From now on, the job is past its time limit."""
+        if job in self._stacks.places:
+            self._canceled.add(job)
+        if (task := self._awaiting.get(job)) is not None:
+            task.cancel()
 
     def _start(self, store: JobStore, attempts: list[Attempt], context: contextvars.Context) -> None:
         calls: list[tuple[Attempt, Call]] = []
@@ -119,13 +131,15 @@ class SharedChild:
     async def _run_in_loop(self, store: JobStore, attempt: Attempt, call: Call) -> None:
         coroutine = run_call_in_loop(store, attempt, call, self._worker.limit_of(call))
         self._stacks.places[attempt.job] = Place(threading.get_ident(), lambda: coroutine)
+        self._awaiting[attempt.job] = asyncio.current_task()
         deadline = self._deadline_of(call)
         self._end(attempt.job, await coroutine, deadline)
 
     def _run_in_thread(
         self, store: JobStore, attempt: Attempt, call: Call, context: contextvars.Context
     ) -> None:
-        scope = _ThreadScope(self._run_coroutine, context, self._worker.limit_of(call))
+        note_task = functools.partial(self._awaiting.__setitem__, attempt.job)
+        scope = _ThreadScope(self._run_coroutine, context, self._worker.limit_of(call), note_task)
         self._stacks.places[attempt.job] = Place(threading.get_ident(), lambda: scope.awaited)
         framework.before_job()
         deadline = self._deadline_of(call)
@@ -141,7 +155,8 @@ class SharedChild:
 
     def _end(self, job: str, outcome: Outcome, deadline: float) -> None:
         # Canceling `asyncio.to_thread` does not stop the thread. Such a job still runs, until the worker kills it.
-        is_overdue = outcome.kind == "failed" and time.monotonic() >= deadline
+        self._awaiting.pop(job, None)
+        is_overdue = outcome.kind == "failed" and (job in self._canceled or time.monotonic() >= deadline)
         if is_overdue and (thread := self._executor.find_thread(job)) is not None:
             self._stacks.places[job] = Place(thread, lambda: None)
             self._loop.call_soon_threadsafe(
@@ -149,6 +164,7 @@ class SharedChild:
             )
             return
         del self._stacks.places[job]
+        self._canceled.discard(job)
         self._outbox.put(End(job, outcome))
 
     def _send_progress(self) -> None:
@@ -201,8 +217,10 @@ class _LoopExecutor(ThreadPoolExecutor):
         self._jobs: dict[int, str] = {}
 
     def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        job = current_job()
-        return super().submit(self._call, job.id if job else "", functools.partial(function, *args, **kwargs))
+        run = current.get()
+        return super().submit(
+            self._call, run.name if run else "", functools.partial(function, *args, **kwargs)
+        )
 
     def find_thread(self, job: str) -> int | None:
         """Return a thread that works for a job."""
@@ -224,15 +242,24 @@ class _ThreadScope(Scope):
         run: Callable[[Coroutine[Any, Any, Any]], Any],
         context: contextvars.Context,
         limit: float | None,
+        note_task: Callable[[asyncio.Task[Any] | None], None],
     ) -> None:
         super().__init__(run, context)
         self._limit = limit
+        self._note_task = note_task
 
     def call_task(self, call: Call) -> Any:
         value = self.call_plain(functools.partial(call.task.function, *call.args, **call.kwargs))
         if inspect.iscoroutine(value):
-            return self.wait(within_limit(self._limit, value, steps=SHARED_LIMIT_STEPS))
+            return self.wait(self._await(value))
         return value
+
+    async def _await(self, coroutine: Coroutine[Any, Any, Any]) -> object:
+        self._note_task(asyncio.current_task())
+        try:
+            return await within_limit(self._limit, coroutine, steps=SHARED_LIMIT_STEPS)
+        finally:
+            self._note_task(None)
 
 
 def _needs_no_thread(store: JobStore, call: Call) -> bool:

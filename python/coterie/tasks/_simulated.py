@@ -16,6 +16,7 @@ from coterie.tasks._plans import Plan
 from coterie.tasks._running import Outcome, outcome_of
 from coterie.tasks._settling import Try
 from coterie.tasks._store import JobStore
+from coterie.tasks._values import call_in
 
 
 class SimulatedJobProcess:
@@ -53,11 +54,12 @@ class SimulatedJobProcess:
         self.jobs += 1
         scope = self._new_scope()
         scope.time_limit = self._time_limit
+        scope.is_drained = False
         process = cast("simulated.SimulatedProcess", simulated.current.process)
         attempt = current.attempt
 
         def note_start() -> None:
-            process.note(f"starts try {attempt.number} of {attempt.value.decode()[:100]}")
+            process.note(f"starts try {attempt.number} of {(call_in(attempt.value) + b'}').decode()[:100]}")
             if current.task in self._store.tasks:
                 process.make_interruptible(self._store.tasks[current.task].function)
 

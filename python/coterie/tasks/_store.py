@@ -3,10 +3,15 @@
 A job is an item of a work queue. These keys lie beside the queue's own, and end with the id of their job:
 
 - ``result/``: the result. ``dropped/``: why a job that is done has no result. ``canceled/``: empty.
+- ``moved/``: the id of the job that stands for it. ``record/``: what `Job.info` tells of a job that is done or canceled.
 - ``history/``: the call and its tries, if the store keeps them. Like the keys above, it expires and has a budget.
 - ``trace/``: the last try of a failed job. It is deleted with the failure.
+- ``stop/``: empty. It asks the worker of a running job to stop it.
 
-`store/scheduler/keys.rs` describes the keys of lines, pauses and workers.
+``unique/GROUP`` holds the id of a job for its ``unique_for``. A job's notes are its ``progress``, the ``error`` of its last
+failed try, and ``final``, which says that others have acted on its failure.
+
+`store/scheduler/keys.rs` describes the keys of lines, pauses, workers, outcomes, children and notes.
 """
 
 from __future__ import annotations
@@ -15,7 +20,7 @@ import contextlib
 import functools
 import inspect
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from math import inf
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -30,7 +35,12 @@ from coterie._cluster.client.holds import checked_ttl
 from coterie._cluster.client.keys import prefix_of
 from coterie._cluster.connect.directories import LocalDirectory
 from coterie._cluster.connect.environment import variable
-from coterie._cluster.connect.following import connect_following, test_client
+from coterie._cluster.connect.following import (
+    connect_following,
+    has_shared_client,
+    shared_client,
+    test_client,
+)
 from coterie._cluster.connect.interface_sync import Client, WorkQueue
 from coterie._cluster.recipes.caches.results import DEFAULT_RESERVE, Budget, size_of
 from coterie._cluster.recipes.followers_sync import delete_each
@@ -42,9 +52,12 @@ from coterie._cluster.recipes.queues.tested import note_enqueued
 from coterie._cluster.recipes.queues.workers import open_with_profile
 from coterie._cluster.recipes.rates import Rate
 from coterie.exceptions import ConfigError, CoterieError, QuotaError, StoppedError
-from coterie.tasks import _requests_sync as requests
+from coterie.tasks import _requests_sync as requests, _steering as steering
+from coterie.tasks._enqueuing_sync import Enqueuer
+from coterie.tasks._new_jobs import NewJob
+from coterie.tasks._records import failure_of
 from coterie.tasks._states import JobState
-from coterie.tasks._values import encode_job
+from coterie.tasks._values import JobReference, encode_job
 
 Hook = Callable[[], object]
 
@@ -57,7 +70,10 @@ _producers = weakref.WeakKeyDictionary["JobStore", tuple[Client, Producer]]()
 DEFAULT_BUDGET = "256 MiB"
 DEFAULT_RESULT_TTL = 600.0
 _DEFAULT_TRIES: int = inspect.signature(Client.queue).parameters["tries"].default
-_EXPIRING = "result", "dropped", "canceled", "history"
+_EXPIRING = "record", "result", "dropped", "canceled", "moved", "history"
+# Keys are read one by one, unless they are at least this many, and this part of all keys under their prefix.
+_SCAN_MIN = 16
+_SCAN_SHARE = 1 / 8
 # How many keys an eviction reads at once.
 _PAGE = 128
 
@@ -77,6 +93,8 @@ class Attempt(NamedTuple):
     started: float
     #: The earlier tries, if the store keeps them.
     history: list[dict[str, Any]]
+    #: What stands for each job among the arguments: its result, or an error. For a handler, the failed job.
+    arguments: Mapping[str, bytes] | None = None
 
 
 class TaskSpec:
@@ -96,6 +114,8 @@ class TaskSpec:
     concurrency: int | None = None
     #: Seconds after the start of its period, from which on a periodic job no longer starts.
     max_lateness = inf
+    #: Whether the function takes the failures of another task.
+    is_handler = False
     #: Returns the start and the end of the period of a cron expression that contains a given time.
     cron: Callable[[float], tuple[float, float]] | None = None
 
@@ -113,11 +133,17 @@ class TaskSpec:
         self.every = every
         self._signature = inspect.signature(function, follow_wrapped=False)
 
-    def encoded(self, args: Sequence[object], kwargs: dict[str, object], line: str | None = None) -> bytes:
-        """Return the value of the queue item for a job with these arguments."""
+    def encoded(
+        self,
+        args: Sequence[object],
+        kwargs: dict[str, object],
+        line: str | None = None,
+        now: float | None = None,
+    ) -> tuple[bytes, list[JobReference]]:
+        """Return the value of the queue item for a job with these arguments, and the jobs among them."""
         try:
             self._bind(args, kwargs)
-            return encode_job(self.name, args, kwargs, line)
+            return encode_job(self.name, args, kwargs, line, now)
         except (TypeError, ValueError) as error:
             raise TypeError(
                 f"the task {self.name!r} cannot be enqueued with these arguments: {error}"
@@ -166,6 +192,13 @@ class JobStore:
 
     keeps_history = False
     reserved_share = DEFAULT_RESERVE
+    #: The address of the store, if it has one instead of a client.
+    url: str | None = None
+    #: Whether jobs wait for the commit of Django's transactions, and for how many seconds at most.
+    waits_for_commit = False
+    hold_timeout = 300.0
+    #: Returns the `Job` for an id. `_jobs` sets it, because that module needs this one.
+    job_type: Callable[[JobStore, str], object]
     #: Whether a task is imported when its job arrives, instead of being registered.
     imports_tasks = False
     #: The module, and its line, whose top-level code was running when the store was created.
@@ -219,10 +252,19 @@ class JobStore:
         return self._client
 
     def _connect(self) -> Client:
+        if self.url is not None:
+            if not has_shared_client(self.url):
+                check_address(self._first_address, self.url)
+            return shared_client(self.url)
         if worker_client:
             return worker_client[0]
         check_address(self._first_address, None)
         return connect_following()
+
+    def use_address(self, url: str) -> None:
+        """Connect to an address at the first use."""
+        self.url = url
+        self._first_address = local_address(url)
 
     @property
     def tries(self) -> int:
@@ -271,13 +313,32 @@ class JobStore:
         delays = self.tasks[task].retry_delays if task in self.tasks else ()
         return delays[min(number, len(delays)) - 1] if delays else None
 
-    def prepare(self, attempt: Attempt, job: dict[str, Any]) -> Call:  # noqa: ARG002 - Django's store needs it
+    def handler_of(self, task: str) -> TaskSpec | None:
+        """Return the task that gets the failures of another."""
+        handler = self.tasks.get(handler_name(task))
+        return handler if handler is not None and handler.is_handler else None
+
+    def job(self, id: str) -> object:
+        """Return the `Job` for an id."""
+        return JobStore.job_type(self, id)
+
+    def prepare(self, attempt: Attempt, job: dict[str, Any]) -> Call:
         """Return the call for a decoded queue item, or raise `UnknownTaskError`."""
         if job["task"] not in self.tasks:
             raise UnknownTaskError(f"no registered task is named {job['task']!r}")
-        call = Call(self.tasks[job["task"]], self.tries, job["args"], job["kwargs"])
+        task = self.tasks[job["task"]]
+        args = [self._failure_in(attempt, job)] if task.is_handler and "failure" in job else job["args"]
+        call = Call(task, self.tries, args, job["kwargs"])
         call.keeps_types = "format" in job
         return call
+
+    def _failure_in(self, attempt: Attempt, job: dict[str, Any]) -> object:
+        id, fields = job["rules"]["handles"], job["failure"]
+        value = (attempt.arguments or {}).get(id) or (fields["call"] or "").encode()
+        item = StoredItem(0, 0, id.encode(), 0, 0.0, fields["tries"], fields["reason"], value)
+        return failure_of(self, item, fields["last_try"])._replace(
+            task=job["task"].removesuffix(handler_name(""))
+        )
 
     def report_failure(self, attempt: Attempt, tries: list[dict[str, Any]], error: BaseException) -> None:
         """In the worker, tell a framework that a job has failed for good, where the job's process could not."""
@@ -295,31 +356,37 @@ class JobStore:
         context = context_of(self.client)
         return context.core.transaction(conditions, steps, [], context.timeout)
 
-    def put(self, value: bytes, options: dict[str, Any]) -> str:
-        """Add a job, and return its id."""
+    def write(self, steps: Sequence[Step]) -> None:
+        """Run a transaction without conditions."""
         if self.forward is not None:
-            return str(self.forward("put", value, options))
-        key = self._producer_for([value]).put(value, **options, prefix=self.keys.prefix_for(value))
-        note_enqueued(key)
-        return key.rpartition(b"/")[2].decode()
+            self.forward("write", steps)
+        elif steps:
+            self.commit([], steps)
 
-    def add(self, *items: StoredItem) -> None:
-        """Add jobs whose items `Layout.new_item` has built, in one transaction."""
+    def read_values(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        """Return the values of some keys in one part of the queue."""
         if self.forward is not None:
-            self.forward("add", *items)
-            return
-        self._producer_for([item.value for item in items]).add([], self.keys.addition(*items))
-        note_enqueued(*[item.key for item in items])
+            return list(self.forward("read_values", keys))
+        kv = self.client.kv
+        prefix = keys[0].rpartition(b"/")[0] + b"/" if keys else b""
+        if len(keys) < _SCAN_MIN or len(keys) < kv.count(prefix) * _SCAN_SHARE:
+            return [kv.get(key) for key in keys]
+        return [*map({entry.key: entry.value for entry in kv.range(prefix)}.get, keys)]
 
-    def _producer_for(self, values: Sequence[bytes]) -> Producer:
+    def enqueue(self, jobs: Sequence[NewJob]) -> list[str]:
+        """Add a batch of jobs, and return their ids."""
+        if self.forward is not None:
+            return list(self.forward("enqueue", jobs))
         producer = self.producer()
         producer.check_usable()
-        self.reserve(self.size_of_jobs(values))
-        return producer
+        self.reserve(self.size_of_jobs([job.item for job in jobs]))
+        ids = Enqueuer(context_of(self.client), self, producer).add(jobs)
+        note_enqueued(*[self.keys.items + id.encode() for id in ids])
+        return ids
 
-    def size_of_jobs(self, values: Sequence[bytes]) -> int:
+    def size_of_jobs(self, items: Sequence[StoredItem]) -> int:
         """Return the space that new jobs need. A worker writes each item again when it takes it."""
-        return 2 * (len(values) * size_of(self.home, b"") + sum(map(len, values)))
+        return 2 * (len(items) * size_of(self.home, b"") + sum([len(item.value) for item in items]))
 
     def producer(self) -> Producer:
         """Return the part of the queue that adds items."""
@@ -332,7 +399,7 @@ class JobStore:
         return known[1]
 
     def rewrite_new(self, item: StoredItem) -> None:
-        """Replace the item that `add` has stored, unless a worker has taken it or it was canceled."""
+        """Replace the item that `enqueue` has stored, unless a worker has taken it or it was canceled."""
         if self.forward is not None:
             self.forward("rewrite_new", item)
             return
@@ -364,24 +431,15 @@ class JobStore:
             if self.client.kv.range(prefix, limit=1, keys_only=True):
                 self.commit([("version", "==", self.keys.items, True, 0)], [("delete", prefix, True)])
 
-    def cancel(self, job: str) -> bool:
-        """Remove a job if it is waiting, and return whether it is canceled."""
+    def cancel(self, job: str, running: bool = False) -> bool:
+        """Cancel a job and its relatives, and return whether it is canceled."""
         if self.forward is not None:
-            return bool(self.forward("cancel", job))
-        while True:
-            status, _, item, *_ = self.read(job)
-            if item is None or status != "waiting":
-                return status == "canceled"
-            # Write the "canceled" key before removing the job, so that a reader always finds either the job or the key.
-            # Readers ignore the key while the job exists.
-            with contextlib.suppress(QuotaError):
-                self.keep("canceled", job, b"")
-            if self.commit([unchanged(item)], self.keys.removal(item))[0]:
-                return True
+            return bool(self.forward("cancel", job, running))
+        return steering.cancel(self, job, running=running)
 
-    def read(self, job: str) -> JobState:
+    def read(self, job: str, *, tells_running: bool = True) -> JobState:
         """Return the state of a job."""
-        return requests.read_job(context_of(self.client), self, job)
+        return requests.read_job(context_of(self.client), self, job, tells_running=tells_running)
 
     def keep(self, part: str, job: str, value: bytes) -> None:
         """Store a key for `result_ttl`, within the budget. Raise `RequestError` if there is no room for it."""
@@ -394,6 +452,10 @@ class JobStore:
         key = self.key(part, job)
         self.make_room(size_of(key, value))
         return "put", key, value, self.result_ttl
+
+    def step_to_move(self, job: str, other: str) -> Step:
+        """Return the write by which another job stands for one that is removed."""
+        return self.step_to_keep("moved", job, other.encode())
 
     def make_room(self, size: int) -> None:
         """Count expiring bytes that are about to be written. Raise `QuotaError` if there is no room for them."""
@@ -409,17 +471,22 @@ class JobStore:
         requests.reserve(context_of(self.client), self, self.space, size)
 
     def _evict(self, size: int) -> None:
-        """Delete the oldest expiring keys, until a quarter of the budget is free and `size` bytes fit."""
+        """Delete the oldest expiring keys, until a quarter of the budget is free and `size` bytes fit.
+
+        Records go first, so that they take no space from results.
+        """
         kv = self.client.kv
-        stored: list[tuple[int, int, bytes]] = []
+        stored: list[tuple[bool, int, int, bytes]] = []
         for part in _EXPIRING:
             start = b""
             while page := kv.range(self.key(part, ""), start=start, limit=_PAGE):
-                stored += [(each.mod_revision, size_of(each.key, each.value), each.key) for each in page]
+                stored += [
+                    (part != "record", it.mod_revision, size_of(it.key, it.value), it.key) for it in page
+                ]
                 start = page[-1].key + b"\0"
         room = self.space.kept(size)
         evicted = []
-        for _, used, key in sorted(stored, reverse=True):
+        for _, _, used, key in sorted(stored, reverse=True):
             room -= used
             if room < 0:
                 evicted.append(key)
@@ -427,6 +494,11 @@ class JobStore:
 
     def __repr__(self) -> str:
         return f"Tasks({self._name!r})"
+
+
+def handler_name(task: str) -> str:
+    """Return the name of the task that gets the failures of another."""
+    return f"{task}.on_failure"
 
 
 def is_generator(function: Callable[..., object]) -> bool:

@@ -3,6 +3,13 @@
 A tag is an object with one key that begins with a tilde, such as ``{"~tuple": [1, 2]}``. A dict of that shape, or with
 a key that is not a string, is stored as ``{"~dict": [key, value, key, value]}``.
 
+A job among the arguments is stored as ``{"~job": id}``, and is also listed in the *rules* of the job that needs it. Besides
+those of `store/scheduler/keys.rs`, a job may have these rules:
+
+- ``"held"``: it waits for Django's transaction, and absorbs no duplicate.
+- ``"handles"``: the id of the failed job for which it calls a handler.
+- ``"started"``: when the try started that has returned a job.
+
 Release 0.9.0 knows no tags. So that it never takes one for a dict:
 
 - A job with tags has a suffix in its task's name. An old worker does not know that task, and leaves the job to another.
@@ -14,41 +21,96 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import functools
 import json
+import re
 from collections.abc import Callable, Sequence
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
 from coterie._coterie import tagged_json
 
+if TYPE_CHECKING:
+    from coterie.tasks._store import JobStore
+
 _FORMAT = 2
 _TAGGED_JOB = b'{"tagged": true, '
 _TAGGED_TASK = " (for workers newer than 0.9.0)"
 _TAGGED_RESULT = b"for clients newer than 0.9.0: "
+_ENQUEUED = re.compile(rb', "enqueued": ([\d.]+)\}$')
 _JOB_TYPES = str, list, dict
 _ENCODER = json.JSONEncoder(ensure_ascii=False)
 
 
+class JobReference:
+    """The base class of `Job`."""
+
+    id: str
+    _store: JobStore
+    # Whether the job is known to have a line or rules.
+    _has_rules = False
+
+
+def is_in_queue(job: JobReference, store: JobStore) -> bool:
+    """Return whether a job belongs to the queue of a store."""
+    return job._store.home == store.home  # noqa: SLF001 - a class of this module
+
+
+def probable_key(job: JobReference) -> bytes:
+    """Return the key that a job's item probably has."""
+    return job._store.keys.item_prefixes[job._has_rules] + job.id.encode()  # noqa: SLF001 - a class of this module
+
+
 def encode_job(
-    task: str, args: Sequence[object], kwargs: dict[str, object], line: str | None = None
-) -> bytes:
-    """Return the value of a job's queue item. Raise `TypeError` or `ValueError` for an argument that cannot be stored."""
+    task: str, args: Sequence[object], kwargs: dict[str, object], line: str | None, enqueued: float | None
+) -> tuple[bytes, list[JobReference]]:
+    """Return the value of a job's queue item, without rules, and the jobs among its arguments.
+
+    Raise `TypeError` or `ValueError` for an argument that cannot be stored.
+    """
+    jobs: list[JobReference] = []
     head = {"task": task} if line is None else {"task": task, "line": line}
-    job, has_tags = tagged_json({**head, "args": [*args], "kwargs": kwargs, "format": _FORMAT}, _tag)
+    fields = {**head, "args": [*args], "kwargs": kwargs, "format": _FORMAT, "enqueued": enqueued}
+    job, has_tags = tagged_json(fields, functools.partial(_tag_argument, jobs))
     if not has_tags:
-        return job
+        return job, jobs
     # The name cannot contain these, because its quotes are escaped.
     rest = job[job.index(b', "args": ' if line is None else b', "line": ') :]
-    return b'%b"task": %b%b' % (_TAGGED_JOB, to_json(task + _TAGGED_TASK), rest)
+    return b'%b"task": %b%b' % (_TAGGED_JOB, to_json(task + _TAGGED_TASK), rest), jobs
 
 
-def decoded(value: bytes) -> dict[str, Any]:
-    """Return the job in the value of a queue item. Raise `ValueError` if `Task.enqueue` did not write it."""
-    has_tags = value.startswith(_TAGGED_JOB)
-    job = _from_json(value, _TAG_DECODER if has_tags else _DECODER)
+def encode_handler(
+    task: str, job: str, tries: int, reason: str, last_try: dict[str, Any], call: bytes
+) -> bytes:
+    """Return the value of a job that calls a handler. `call` is the value of the failed job, unless that is too large."""
+    fields = {"task": task, "rules": {"handles": job}, "args": [], "kwargs": {}, "format": _FORMAT}
+    failure = {"tries": tries, "reason": reason, "last_try": last_try, "call": call.decode() or None}
+    return to_json({**fields, "failure": failure, "enqueued": last_try["finished"]})
+
+
+def call_in(value: bytes) -> bytes:
+    """Return the start of a job, which is the same whenever it is enqueued."""
+    return value.rpartition(b', "enqueued": ')[0] or value[:-1]
+
+
+def enqueued_in(value: bytes) -> float | None:
+    """Return when a job was enqueued; None if 0.10.0 or an earlier release did so."""
+    return float(match[1]) if (match := _ENQUEUED.search(value[-48:])) else None
+
+
+def decoded(value: bytes, read_job: Callable[[str], object] = str) -> dict[str, Any]:
+    """Return the job in the value of a queue item. Raise `ValueError` if `Task.enqueue` did not write it.
+
+    `read_job` returns what stands for a job among the arguments, given its id.
+    """
+    if has_tags := value.startswith(_TAGGED_JOB):
+        readers = _READERS | {"job": read_job}
+        job = _from_json(value, json.JSONDecoder(object_hook=functools.partial(_untag, readers)))
+    else:
+        job = _from_json(value, _DECODER)
     if (
         not isinstance(job, dict)
         or (type(job.get("task")), type(job.get("args")), type(job.get("kwargs"))) != _JOB_TYPES
@@ -73,7 +135,7 @@ def decode_result(result: bytes) -> object:
 
 def with_tags(value: object) -> Any:
     """Return a value in JSON's types alone."""
-    return json.loads(tagged_json(value, _tag)[0])
+    return json.loads(tagged_json(value, functools.partial(_tag_argument, []))[0])
 
 
 def to_json(value: object) -> bytes:
@@ -92,15 +154,32 @@ def _from_json(value: bytes, decoder: json.JSONDecoder) -> object:
     return json.loads(value, object_hook=decoder.object_hook)
 
 
+def _tag_argument(jobs: list[JobReference], value: Any) -> tuple[str, object]:
+    if not isinstance(value, JobReference):
+        return _tag(value)
+    jobs.append(value)
+    return "job", value.id
+
+
 def _tag(value: Any) -> tuple[str, object]:
     """Return the name and the content of a value's tag. A subclass gets that of its base type."""
     for kind in type(value).__mro__:
         if kind in _WRITERS:
             return kind.__name__.lower(), _WRITERS[kind](value)
+    if isinstance(value, JobReference):
+        raise TypeError(
+            "a task can return only one job, of its own queue, and nothing beside it: "
+            "return a job that has the others as arguments, or return their ids"
+        )
     raise TypeError(
         f"a job cannot carry a value of type {type(value).__qualname__}: convert it to None, a number, "
         "a str, bytes, a list, tuple, set or dict, a UUID, a Decimal, or a type of the datetime module"
     )
+
+
+def _write_set(value: set[object] | frozenset[object]) -> list[object]:
+    """Give the elements an order that is the same in each process, so that a retry recognizes the call."""
+    return sorted(value, key=lambda each: repr(_write_set(each) if isinstance(each, frozenset) else each))
 
 
 def _write_clock(kind: type[Any], value: datetime | time) -> list[object]:
@@ -115,18 +194,18 @@ def _read_clock(kind: type[Any], text: str, fold: int, zone: str | None) -> obje
     return value.replace(fold=fold, tzinfo=value.tzinfo if zone is None else ZoneInfo(zone))
 
 
-def _untag(content: dict[str, Any]) -> object:
+def _untag(readers: dict[str, Callable[[Any], object]], content: dict[str, Any]) -> object:
     if len(content) != 1 or not (key := next(iter(content))).startswith("~"):
         return content
     try:
-        return _READERS[key[1:]](content[key])
+        return readers[key[1:]](content[key])
     except (ArithmeticError, AttributeError, LookupError, OSError, TypeError, ValueError) as error:
         raise ValueError(f"a value with the tag {key!r} cannot be read here: {error!r}") from error
 
 
 _WRITERS: dict[type, Callable[[Any], object]] = {
-    set: list,
-    frozenset: list,
+    set: _write_set,
+    frozenset: _write_set,
     bytes: lambda value: base64.b64encode(value).decode(),
     UUID: UUID.__str__,
     Decimal: Decimal.__str__,
@@ -149,4 +228,4 @@ _READERS: dict[str, Callable[[Any], object]] = {
     "timedelta": lambda parts: timedelta(*parts),
 }
 _DECODER = json.JSONDecoder()
-_TAG_DECODER = json.JSONDecoder(object_hook=_untag)
+_TAG_DECODER = json.JSONDecoder(object_hook=functools.partial(_untag, _READERS))

@@ -24,7 +24,7 @@ from coterie.exceptions import ConfigError, CoterieError, StoppedError, TaskErro
 from coterie.tasks._counts import log_jobs_left
 from coterie.tasks._dispatching import Dispatcher, Supervision
 from coterie.tasks._plans import Plan
-from coterie.tasks._processes import JobProcess
+from coterie.tasks._processes import STOP_INTERVAL, JobProcess
 from coterie.tasks._schedules import Scheduler
 from coterie.tasks._settling import INTERVAL, Settler
 from coterie.tasks._simulated import SimulatedJobProcess
@@ -190,14 +190,14 @@ class Worker:
                         self._announce(source.store)
                         source.store.delete_parking_index()
                     while len(self._ends) < len(futures) and not (any(self._ends) or self._errors):
-                        self._sleep(INTERVAL if self._options.burst else self._make_jobs_due())
+                        self._watch_jobs(INTERVAL if self._options.burst else self._make_jobs_due())
                     # Before the queues are closed, because the reasons depend on this worker's tasks and limits.
                     for source in self._sources if self._options.burst and not any(self._ends) else ():
                         log_jobs_left(source.store)
                 self._stop()
                 _log.info("stopping when the running jobs have ended")
                 while len(self._ends) < len(futures):
-                    self._sleep(INTERVAL)
+                    self._watch_jobs(INTERVAL)
             finally:
                 with Uninterrupted(), self._lock:
                     self._aborted.set()
@@ -230,6 +230,16 @@ class Worker:
     def _note_end(self, future: Future[None]) -> None:
         self._ends.append(future.exception())
         self._wakeups.put(None)
+
+    def _watch_jobs(self, seconds: float) -> None:
+        """Sleep for at most `seconds`, and then stop the running jobs that have been canceled."""
+        self._sleep(min(seconds, STOP_INTERVAL) if self._dispatchers else seconds)
+        for source in self._dispatchers:
+            for job in source.settler.find_stopped():
+                with self._lock:
+                    processes = [each for each in self._processes if isinstance(each, JobProcess)]
+                for process in processes:
+                    process.stop_job(job)
 
     def _sleep(self, seconds: float) -> None:
         """Sleep until a thread ends, for at most `seconds`.

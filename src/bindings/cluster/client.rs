@@ -498,6 +498,11 @@ impl ClientCore {
         self.query(how, &StoreQuery::Tasks { queue: text(queue)?, now }, convert::tasks)
     }
 
+    /// Return what depends on a job: ``(dependents, revivable, has_others, waits_for_itself)``.
+    fn job_links(&self, queue: &Arg<'_>, name: &Arg<'_>, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
+        self.query(how, &StoreQuery::Links { queue: text(queue)?, name: text(name)? }, convert::links)
+    }
+
     /// Replace the header of an item that is unchanged since `revision`, or move it to the failed items. The
     /// result has the same form as that of `transaction`.
     fn return_item(

@@ -6,7 +6,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use coterie_core::base::wire::Encode as _;
 use coterie_core::store::{
-    Obstacle, Profile, QueueKey, RateRoom, RateRule, TakeRequest, TaskCounts, TaskRule, WorkScheduler,
+    JobLinks, Obstacle, Profile, QueueKey, RateRoom, RateRule, TakeRequest, TaskCounts, TaskRule,
+    WorkScheduler,
 };
 use coterie_macros::shielded;
 use pyo3::IntoPyObjectExt as _;
@@ -52,13 +53,13 @@ impl QueueScheduler {
 
     /// Return the items that may start, the paths of exhausted ones, and the rest of an offer.
     ///
-    /// An item is ``(path, task, line, has_concurrency, rate)``.
+    /// An item is ``(path, task, is_chore, line, has_concurrency, rate)``.
     fn choose(&self, py: Python<'_>, request: &Bound<'_, PyAny>, waits: Waits) -> PyResult<Py<PyAny>> {
         let request = take_request(request)?;
         let choice = self.locked(py).choose(&request, u64::MAX, |rate| room_of(rate, &waits));
         let items = choice.items.iter().map(|item| {
             let rate = item.rate.as_ref().map(|rate| (String::from_utf8_lossy(&rate.key), rate.n, rate.per));
-            (&item.path[..], &item.task[..], item.line.as_deref(), item.has_concurrency, rate)
+            (&item.path[..], &item.task[..], item.is_chore, item.line.as_deref(), item.has_concurrency, rate)
         });
         let exhausted: Vec<&[u8]> = choice.exhausted.iter().map(|path| &path[..]).collect();
         let rest = (choice.is_empty, choice.due, choice.awaits_end, obstacles(&choice.obstacles));
@@ -73,6 +74,17 @@ impl QueueScheduler {
             room_of(rate, &waits)
         });
         (task_counts(py, &counts)?, rates).into_py_any(py)
+    }
+
+    /// Return what `ClientCore.job_links` does.
+    fn links(&self, py: Python<'_>, name: &[u8]) -> PyResult<Py<PyAny>> {
+        let links = self.locked(py).links_of(name);
+        job_links(py, &links)
+    }
+
+    /// Return the paths of at most `count` keys that no job needs.
+    fn garbage(&self, py: Python<'_>, count: usize) -> Vec<Vec<u8>> {
+        self.locked(py).garbage().take(count).map(|path| path.to_vec()).collect()
     }
 }
 
@@ -108,25 +120,19 @@ pub(super) fn obstacles(obstacles: &[(String, Obstacle)]) -> BTreeMap<&str, &'st
     obstacles.iter().map(|(task, obstacle)| (&task[..], name_of(*obstacle))).collect()
 }
 
-/// Returns a tuple for each task, with the fields of [`TaskCounts`] in their order.
+/// Returns ``(task, (ready, in_line, blocked, delayed, refused), obstacle, running, failed, oldest, refusal)`` for each.
 pub(super) fn task_counts(py: Python<'_>, counts: &[TaskCounts]) -> PyResult<Py<PyAny>> {
-    let rows =
-        counts.iter().map(|each| {
-            let TaskCounts {
-                task,
-                ready,
-                obstacle,
-                in_line,
-                delayed,
-                running,
-                failed,
-                oldest,
-                refused,
-                refusal,
-            } = each;
-            (task, ready, obstacle.map(name_of), in_line, delayed, running, failed, oldest, refused, refusal)
-        });
+    let rows = counts.iter().map(|it| {
+        let waiting = (it.ready, it.in_line, it.blocked, it.delayed, it.refused);
+        (&it.task, waiting, it.obstacle.map(name_of), it.running, it.failed, it.oldest, &it.refusal)
+    });
     rows.collect::<Vec<_>>().into_py_any(py)
+}
+
+pub(super) fn job_links(py: Python<'_>, links: &JobLinks) -> PyResult<Py<PyAny>> {
+    let [dependents, revivable] = [&links.dependents, &links.revivable]
+        .map(|names| names.iter().map(|name| String::from_utf8_lossy(name)).collect::<Vec<_>>());
+    (dependents, revivable, links.has_others, links.waits_for_itself).into_py_any(py)
 }
 
 const fn name_of(obstacle: Obstacle) -> &'static str {

@@ -175,7 +175,7 @@ impl Store {
         let checked = match query {
             StoreQuery::Range(range) => check_range(user, range),
             StoreQuery::Holder(name) => require(user.sees_queue(name), Right::Read, name),
-            StoreQuery::Tasks { queue, .. } => {
+            StoreQuery::Tasks { queue, .. } | StoreQuery::Links { queue, .. } => {
                 require(user.read.cover(&KeyRange::prefix(queue.clone())), Right::Read, queue)
             }
             StoreQuery::Lease(lease) => self.check_lease(self.served.id, *lease),

@@ -349,6 +349,10 @@ impl Store {
                 let counts = self.count_tasks(queue, now);
                 Deferrable::Now(self.answer(Ok(CommandOutcome::Tasks(counts))))
             }
+            Ok(ref query @ StoreQuery::Links { ref queue, ref name }) if self.deny_query(query).is_none() => {
+                let links = self.job_links(queue, name);
+                Deferrable::Now(self.answer(Ok(CommandOutcome::Links(links))))
+            }
             Ok(query) => Deferrable::Now(self.query(&query)),
             Err(_) => malformed(self),
         };
@@ -374,6 +378,9 @@ impl Store {
             }
             StoreQuery::Tasks { queue, now } => {
                 Ok(CommandOutcome::Tasks(self.count_tasks_by_scan(queue, *now)))
+            }
+            StoreQuery::Links { queue, name } => {
+                Ok(CommandOutcome::Links(self.new_scheduler(queue).links_of(name)))
             }
             StoreQuery::Identity => Ok(CommandOutcome::Identity(self.identity)),
             StoreQuery::ClockLead => Ok(CommandOutcome::ClockLead(self.clock_lead() as u64)),

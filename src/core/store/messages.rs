@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coterie_macros::Wire;
 
-use super::scheduler::{Finish, TakeRequest, TaskCounts, WorkBatch};
+use super::scheduler::{Finish, JobLinks, TakeRequest, TaskCounts, WorkBatch};
 use super::{RateDecision, RateError, RateLimit, Right};
 use crate::base::wire::{Decode, Encode, Malformed, WireReader};
 use crate::state::{LeaseId, LeaseTerms, Milliseconds, Revision};
@@ -508,6 +508,14 @@ pub enum StoreQuery {
         /// The caller's time, in microseconds since 1970.
         now: u64,
     },
+    /// What depends on a job. Answered with [`CommandOutcome::Links`]. Members up to 0.10.0 refuse it as malformed.
+    #[tag(11)]
+    Links {
+        /// The prefix of all keys of the queue.
+        queue: Bytes,
+        /// The last part of the job's key.
+        name: Bytes,
+    },
 }
 
 /// The kind of lock that a lease is queued for.
@@ -796,6 +804,9 @@ pub enum CommandOutcome {
     /// The counts of a queue's tasks.
     #[tag(26)]
     Tasks(Vec<TaskCounts>),
+    /// What depends on a job.
+    #[tag(27)]
+    Links(JobLinks),
 }
 
 /// Why a put of a batch has changed nothing.

@@ -8,6 +8,8 @@
 //!   {"priority": 0, "due": 0.0, "tries": 1, "consumer": "ID"}
 //! ```
 //!
+//! While a job runs, `due` is the negated time of its start. Every release takes that for a time that has passed.
+//!
 //! An item that has used all its attempts moves to `QUEUE/failed/NAME`. Every item that has not failed also has a key
 //! `QUEUE/ticket/NAME`, for consumers that choose their items themselves.
 //!
@@ -102,6 +104,13 @@ impl<'a> ItemRecord<'a> {
         let tries = u64::from(self.tries) + 1;
         let line = format!(r#"{start}, "tries": {tries}, "consumer": "{consumer}"}}"#);
         [line.as_bytes(), self.rest].concat().into()
+    }
+
+    /// Does the same for a job that starts at a time.
+    pub(super) fn started_by(&self, consumer: &str, now: u64) -> Bytes {
+        let priority = self.start.split(',').next().unwrap_or(self.start);
+        let start = format!(r#"{priority}, "due": -{}.{:06}"#, now / 1_000_000, now % 1_000_000);
+        ItemRecord { start: &start, ..*self }.taken_by(consumer)
     }
 
     /// Returns the item's new value when an anonymous consumer takes it. The item is reserved until `due`.

@@ -328,8 +328,10 @@ impl ClientInner {
     }
 
     fn read_locally(&self, query: &StoreQuery) -> Option<CallResult> {
-        // A watch may have to wait, and counting tasks needs their index. So these are always submitted as requests.
-        if matches!(query, StoreQuery::Watch(_) | StoreQuery::Tasks { .. }) || self.is_closed() {
+        // A watch may have to wait, and questions about jobs need their index. So these are always submitted as requests.
+        if matches!(query, StoreQuery::Watch(_) | StoreQuery::Tasks { .. } | StoreQuery::Links { .. })
+            || self.is_closed()
+        {
             return None;
         }
         let answer = self.transport.read(query)?;

@@ -57,14 +57,15 @@ def test_an_error_names_the_stored_jobs(tmp_path):
 
 
 def test_an_error_names_the_jobs_whose_request_got_no_answer(tasks, monkeypatch):
-    add = JobStore.add
+    enqueue = JobStore.enqueue
 
-    def lose_the_second_answer(store, *items):
-        add(store, *items)
-        if store.queue.qsize() > len(items):
+    def lose_the_second_answer(store, jobs):
+        ids = enqueue(store, jobs)
+        if store.queue.qsize() > len(jobs):
             raise coterie.UnknownOutcomeError("no answer")
+        return ids
 
-    monkeypatch.setattr(JobStore, "add", lose_the_second_answer)
+    monkeypatch.setattr(JobStore, "enqueue", lose_the_second_answer)
     with pytest.raises(coterie.UnknownOutcomeError, match="may be") as caught:
         tasks.task(abs).enqueue_many(zip(range(1000)))
     ids = caught.value.stored + caught.value.uncertain

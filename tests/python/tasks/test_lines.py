@@ -114,8 +114,8 @@ def test_a_key_finds_a_waiting_job_in_or_outside_a_line(tasks):
     assert {call.enqueue(1).id, call.options(line="bob").enqueue(1).id} == {job.id}
 
 
-@pytest.mark.parametrize("line", [7, b"ann", "\udc80"])
-def test_a_line_must_be_text(tasks, line):
+@pytest.mark.parametrize("line", [7.5, True, b"ann", "\udc80"])
+def test_a_line_must_be_text_a_whole_number_or_a_uuid(tasks, line):
     with pytest.raises((TypeError, coterie.ConfigError), match="line"):
         tasks.task(abs).options(line=line)
 

@@ -92,7 +92,7 @@ def test_wrong_arguments_are_refused_where_they_are_given(tasks: Tasks) -> None:
         (lambda: tasks.task(abs), "already has a task"),
         (lambda: tasks.task(time_limit=0)(len), "time_limit"),
         (lambda: tasks.work(concurrency=0), "concurrency"),
-        (lambda: Postpone(-1), "delay"),
+        (lambda: Postpone(float("nan")), "delay"),
         (lambda: Tasks(result_ttl=1e10), "result_ttl"),
     ):
         with pytest.raises(coterie.ConfigError, match=message):

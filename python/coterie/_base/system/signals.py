@@ -55,7 +55,7 @@ if sys.platform == "win32":
         """Do nothing, because Windows has no `signal.alarm`."""
 
     @contextlib.contextmanager
-    def alarm(seconds: float, error: Exception) -> Iterator[None]:
+    def alarm(seconds: float, error: BaseException) -> Iterator[None]:
         """Raise `error` in the block after some seconds, if it runs in the main thread and Ctrl-C can interrupt it."""
         previous = signal.getsignal(signal.SIGINT)
         if not _is_main_thread() or previous is None:
@@ -125,7 +125,7 @@ else:
         signal.alarm(0)
 
     @contextlib.contextmanager
-    def alarm(seconds: float, error: Exception) -> Iterator[None]:
+    def alarm(seconds: float, error: BaseException) -> Iterator[None]:
         """Raise `error` in the block after some seconds. Only the main thread can be interrupted at all."""
 
         def ring(*_: object) -> None:

@@ -41,8 +41,11 @@ Finish = tuple[bytes, int, Sequence[tuple[str, bytes, float]]]
 Remainder = tuple[bool, int | None, bool, dict[str, str]]
 #: The first four fields of `WorkBatch`, the others, and the revision.
 ExchangeReply = tuple[list[bool], list[RawEntry], list[RawEntry], bool, Remainder, int]
-#: The fields of `TaskCounts` in the same file.
-CountsRow = tuple[str, int, str | None, int, int, int, int, int | None, int, str]
+#: The fields of `TaskCounts` in the same file: the task, ``(ready, in_line, blocked, delayed, refused)``, the obstacle,
+#: the running and the failed items, the oldest time, and a refusal.
+CountsRow = tuple[str, tuple[int, int, int, int, int], str | None, int, int, int | None, str]
+#: The fields of `JobLinks` in the same file.
+LinksRow = tuple[list[str], list[str], bool, bool]
 
 #: The arguments of the smallest range request. Its reply contains the current revision.
 PRESENT = ("", None, True, 1, False, True, False, None)
@@ -241,6 +244,9 @@ class Core(Protocol):
 
     def count_tasks(self, queue: Key, now: int, timeout: float, /) -> list[CountsRow]:
         """Return the counts of each task of a queue at a time, in microseconds since 1970."""
+
+    def job_links(self, queue: Key, name: Key, timeout: float, /) -> LinksRow:
+        """Return what depends on a job of a queue."""
 
     def return_item(
         self, queue: Key, name: Key, revision: int, header: bytes, has_failed: bool, timeout: float, /

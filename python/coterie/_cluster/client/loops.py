@@ -63,6 +63,7 @@ class _Requests:
     holder = _Request(cores.Core.holder)
     exchange_items = _Request(cores.Core.exchange_items)
     count_tasks = _Request(cores.Core.count_tasks)
+    job_links = _Request(cores.Core.job_links)
     return_item = _Request(cores.Core.return_item)
     held_items = _Request(cores.Core.held_items)
     member_status = _Request(cores.Core.member_status)

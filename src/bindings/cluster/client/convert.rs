@@ -160,6 +160,11 @@ pub(super) fn tasks(py: Python<'_>, answer: StoreAnswer) -> PyReply {
     scheduler::task_counts(py, &counts)
 }
 
+pub(super) fn links(py: Python<'_>, answer: StoreAnswer) -> PyReply {
+    let CommandOutcome::Links(links) = answer.reply else { return Err(unexpected()) };
+    scheduler::job_links(py, &links)
+}
+
 pub(super) fn range(py: Python<'_>, answer: StoreAnswer) -> PyReply {
     let Done(OperationOutcome::Range { entries, more, count }) = answer.reply else {
         return Err(unexpected());

@@ -11,13 +11,13 @@ use super::Store;
 use super::claims::checked_id;
 use crate::store::contenders::is_contender_key;
 use crate::store::leases::LEASE_WEIGHT;
-use crate::store::scheduler::keys::{self, CONSUMER_PREFIX, ITEM_PREFIXES, PREFIXES};
+use crate::store::scheduler::keys::{self, CONSUMER_PREFIX, ITEM_PREFIXES, NEEDED, OUTCOMES, PREFIXES};
 use crate::store::versions::KeyHistory;
 use crate::store::work::{ItemRecord, TICKETS};
 use crate::store::{
-    CommandOutcome, Finish, KeyRange, Put, PutLease, QueueKey, RateLimit, RateRoom, RateRule, Refusable,
-    Revision, SCHEDULER_FROM, StoreCommand, StoreRefusal, TakeRequest, TaskCounts, WorkBatch, WorkChoice,
-    WorkScheduler,
+    CommandOutcome, Finish, JobLinks, KeyRange, Put, PutLease, QueueKey, RateLimit, RateRoom, RateRule,
+    Refusable, Revision, SCHEDULER_FROM, StoreCommand, StoreRefusal, TakeRequest, TaskCounts, WorkBatch,
+    WorkChoice, WorkScheduler,
 };
 
 /// The most items that one command finishes, and the most that it takes.
@@ -26,6 +26,8 @@ pub const BATCH_ITEMS_MAX: u64 = 1024;
 /// as it does just after an upgrade, compares it, and so notices that its copy is behind.
 const GUARD: &[u8] = b"guard/members";
 const GUARD_TTL: Duration = Duration::from_secs(600);
+/// The most keys that one command deletes because no job needs them.
+const GARBAGE_MAX: usize = 1 << 15;
 
 impl Store {
     /// Executes [`StoreCommand::ExchangeItems`].
@@ -38,14 +40,18 @@ impl Store {
         let id = checked_id(&request.consumer)?;
         self.admit_exchange(queue, finishes, request.count)?;
         let batch = self.with_scheduler(queue, |store, scheduler| {
-            let finished = finishes.iter().map(|finish| store.finish(queue, finish, scheduler)).collect();
+            let finished: Vec<_> = finishes.iter().map(|it| store.finish(queue, it, scheduler)).collect();
+            store.delete_garbage(queue, scheduler);
+            for (finish, _) in finishes.iter().zip(&finished).filter(|(_, is_removed)| **is_removed) {
+                store.keep_outcome(queue, finish, scheduler);
+            }
             let key = [queue, CONSUMER_PREFIX, id.as_bytes()].concat();
             if !id.is_empty() && store.history.get(&key).is_none() {
                 return WorkBatch { finished, is_expired: true, ..WorkBatch::default() };
             }
             let bytes_max = store.limits.answer_bytes_max;
             let choice = scheduler.choose(request, bytes_max, |rate| store.room_for_caller(queue, rate));
-            WorkBatch { finished, ..store.take(queue, (id, request.until), choice) }
+            WorkBatch { finished, ..store.take(queue, (id, request), choice) }
         });
         Ok(CommandOutcome::Work(batch.into()))
     }
@@ -89,6 +95,24 @@ impl Store {
         true
     }
 
+    fn delete_garbage(&mut self, queue: &[u8], scheduler: &mut WorkScheduler) {
+        for _ in 0..GARBAGE_MAX {
+            let Some(path) = scheduler.garbage().next().cloned() else { break };
+            scheduler.update(&path, None);
+            self.delete(&KeyRange::One([queue, &path].concat().into()), false);
+        }
+    }
+
+    /// Copies the result of a job that others need to a key that does not expire.
+    fn keep_outcome(&mut self, queue: &[u8], finish: &Finish, scheduler: &mut WorkScheduler) {
+        let Some(result) = finish.kept.first() else { return };
+        if self.history.get(&[queue, NEEDED, &finish.name].concat()).is_some() {
+            let key = [queue, OUTCOMES, &finish.name].concat();
+            self.set(&key, &result.value, 0);
+            scheduler.update(&key[queue.len()..], self.history.get(&key).and_then(queue_key));
+        }
+    }
+
     /// Returns the key of the item with this name, if it has not changed since a revision.
     pub(super) fn unchanged_item(&self, queue: &[u8], name: &[u8], revision: Revision) -> Option<Vec<u8>> {
         let prefixes = if self.semantics() < SCHEDULER_FROM { &ITEM_PREFIXES[..1] } else { &ITEM_PREFIXES };
@@ -97,7 +121,7 @@ impl Store {
     }
 
     /// Gives a consumer the chosen items, and charges their rate limits.
-    fn take(&mut self, queue: &[u8], (id, until): (&str, u64), choice: WorkChoice) -> WorkBatch {
+    fn take(&mut self, queue: &[u8], (id, request): (&str, &TakeRequest), choice: WorkChoice) -> WorkBatch {
         let mut starts = BTreeMap::new();
         let mut taken = Vec::with_capacity(choice.items.len());
         for item in &choice.items {
@@ -105,7 +129,11 @@ impl Store {
             let record =
                 self.history.get(&key).and_then(|slot| ItemRecord::parse_any_priority(slot.latest.value()));
             let Some(record) = record else { continue };
-            let value = if id.is_empty() { record.taken_until(until) } else { record.taken_by(id) };
+            let value = match id {
+                "" => record.taken_until(request.until),
+                _ if item.is_chore || item.task.is_empty() => record.taken_by(id),
+                _ => record.started_by(id, request.now),
+            };
             self.set(&key, &value, 0);
             taken.extend(self.get(&key));
             if let Some(rate) = &item.rate {
@@ -158,6 +186,11 @@ impl Store {
         self.new_scheduler(queue).count(now, |rate| self.room_of(rate))
     }
 
+    /// Answers [`StoreQuery::Links`](crate::store::StoreQuery::Links) from the index.
+    pub(super) fn job_links(&mut self, queue: &[u8], name: &[u8]) -> JobLinks {
+        self.with_scheduler(queue, |_, scheduler| scheduler.links_of(name))
+    }
+
     /// Calls a function with the scheduler of a queue. The function must not commit.
     pub(super) fn with_scheduler<T>(
         &mut self,
@@ -174,7 +207,8 @@ impl Store {
         result
     }
 
-    fn new_scheduler(&self, queue: &[u8]) -> WorkScheduler {
+    /// Reads all keys of a queue into a new index.
+    pub(super) fn new_scheduler(&self, queue: &[u8]) -> WorkScheduler {
         let mut scheduler = WorkScheduler::default();
         // The index serves all callers, so it includes every key. Each caller's rights cover the whole queue.
         for slot in PREFIXES.iter().flat_map(|(prefix, _)| self.history.under([queue, prefix].concat())) {

@@ -51,6 +51,8 @@ pub struct ChosenItem {
     pub path: Arc<[u8]>,
     /// Its task; empty if it is no job.
     pub task: Arc<str>,
+    /// Whether it is taken only to be failed, canceled or ended, and must not run. It then has no line and no limits.
+    pub is_chore: bool,
     /// Its line.
     pub line: Option<Box<str>>,
     /// Whether its task has a limit on its concurrency.
@@ -66,6 +68,7 @@ struct Candidate<'a> {
     /// How many more of its jobs may run.
     slots: Option<u64>,
     rate: Option<&'a RateRule>,
+    has_chores: bool,
 }
 
 impl Candidate<'_> {
@@ -110,7 +113,7 @@ impl WorkScheduler {
             }
             candidate.ready.next();
             let item = &self.items[path];
-            let next_try = u64::from(item.tries) + 1;
+            let next_try = if candidate.has_chores { 0 } else { u64::from(item.tries) + 1 };
             // One crash must not fail two items for good.
             let is_suspect = request.isolates && item.consumer.is_some() && next_try == request.tries;
             if is_suspect && *has_last_try.get_or_insert_with(|| self.has_last_try(request)) {
@@ -144,7 +147,11 @@ impl WorkScheduler {
         let profile = request.profile.as_ref().or_else(|| self.profiles.get(&request.consumer[..]));
         let mut candidates = Vec::new();
         for (task, items) in &self.tasks {
-            choice.awaits_end |= items.in_line > 0;
+            choice.awaits_end |= items.in_line > 0 || items.blocked > 0;
+            if !items.chores.is_empty() && profile.is_none_or(|profile| profile.knows(task)) {
+                let ready = items.chores.iter().peekable();
+                candidates.push(Candidate { task, ready, slots: None, rate: None, has_chores: true });
+            }
             if items.ready.is_empty() {
                 continue;
             }
@@ -194,7 +201,8 @@ impl WorkScheduler {
         let counts = self.tasks.iter().map(|(task, items)| {
             let candidate = candidate(task, items, &self.limits);
             let rooms = candidate.rate.map(|rate| (&rate.key, room_of(rate))).into_iter().collect();
-            let obstacle = match items.ready.is_empty() {
+            let ready = (items.ready.len() + items.chores.len()) as u64;
+            let obstacle = match ready == 0 {
                 _ if self.is_paused(task) => Some(Obstacle::Paused),
                 true => None,
                 false if self.has_worker(task) => candidate.obstacle(&rooms),
@@ -204,9 +212,10 @@ impl WorkScheduler {
                 items.refused.first().and_then(|path| self.ticket_of(path)?.refusal_of(&self.items[path]));
             TaskCounts {
                 task: task.to_string(),
-                ready: items.ready.len() as u64,
+                ready,
                 obstacle,
                 in_line: items.in_line,
+                blocked: items.blocked,
                 delayed: items.delayed,
                 running: items.running,
                 failed: items.failed,
@@ -240,14 +249,21 @@ impl WorkScheduler {
 
 fn candidate<'a>(task: &'a str, items: &'a TaskItems, limits: &'a Limits) -> Candidate<'a> {
     let slots = limits.concurrency(task).map(|limit| limit.saturating_sub(items.running));
-    Candidate { task, ready: items.ready.iter().peekable(), slots, rate: limits.rate(task) }
+    Candidate {
+        task,
+        ready: items.ready.iter().peekable(),
+        slots,
+        rate: limits.rate(task),
+        has_chores: false,
+    }
 }
 
 fn chosen(path: &Path, item: &Item, candidate: &Candidate) -> ChosenItem {
     ChosenItem {
         path: path.clone(),
         task: item.task.clone(),
-        line: item.line.clone(),
+        is_chore: candidate.has_chores,
+        line: item.line.clone().filter(|_| !candidate.has_chores),
         has_concurrency: candidate.slots.is_some(),
         rate: candidate.rate.cloned(),
     }

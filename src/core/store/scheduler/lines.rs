@@ -1,12 +1,12 @@
 //! The order of the jobs of one line, which run one at a time.
 //!
 //! A job that has started stays first until it ends for good, so also between its tries. Jobs without a delay follow in
-//! the order of their revisions, which depends on no clock. A delayed job goes ahead of those that were added after it
-//! became due.
+//! the order of the revisions in which they were added or their arguments ended, which depends on no clock. A delayed
+//! job goes ahead of those that were added after it became due.
 
 use std::collections::BTreeSet;
 
-use super::{Item, Path, Time, toggle};
+use super::{Item, Path, Revision, Time, toggle};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Stage {
@@ -25,10 +25,10 @@ pub(super) struct Line {
 }
 
 impl Line {
-    pub(super) fn position(path: &Path, item: &Item, first_due: Time) -> LinePosition {
+    pub(super) fn position(path: &Path, item: &Item, first_due: Time, ended: Revision) -> LinePosition {
         let (stage, time) = match item.due {
             _ if item.has_started => (Stage::Started, first_due),
-            0 => return (Stage::Undelayed, (0, item.created), path.clone(), first_due),
+            0 => return (Stage::Undelayed, (item.created.max(ended), item.created), path.clone(), first_due),
             due => (Stage::Delayed, due),
         };
         (stage, (time, item.created), path.clone(), time)

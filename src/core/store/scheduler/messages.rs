@@ -68,7 +68,7 @@ pub struct Finish {
     pub name: Bytes,
     /// The revision in which the item was taken.
     pub revision: Revision,
-    /// What is stored when the item is removed, such as its result.
+    /// What is stored when the item is removed. The first is its result, which also becomes its outcome if it is needed.
     pub kept: Vec<KeptValue>,
 }
 
@@ -136,6 +136,8 @@ pub struct TaskCounts {
     pub obstacle: Option<Obstacle>,
     /// The items that are due, but not first in their lines.
     pub in_line: u64,
+    /// The items that wait for other jobs.
+    pub blocked: u64,
     /// The items that are not due.
     pub delayed: u64,
     /// The items that a living consumer holds.
@@ -148,6 +150,19 @@ pub struct TaskCounts {
     pub refused: u64,
     /// The reason for one of those.
     pub refusal: String,
+}
+
+/// What depends on a job.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Wire)]
+pub struct JobLinks {
+    /// The names of the waiting and running jobs that need it.
+    pub dependents: Vec<Bytes>,
+    /// The names of the failed jobs that need it, and that need no failed job.
+    pub revivable: Vec<Bytes>,
+    /// Whether more than `dependents` need it: a failed job, its parent, or a client that is enqueuing.
+    pub has_others: bool,
+    /// Whether it has returned a job that waits for it.
+    pub waits_for_itself: bool,
 }
 
 impl Profile {

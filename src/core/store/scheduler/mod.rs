@@ -1,8 +1,11 @@
 //! The scheduler of a work queue: it decides which items may start.
 //!
 //! An item may start when it is due, its task is not paused, its task's rate and concurrency have room, it is first in
-//! its line, and the consumer knows its task. The first such item starts, by priority and then by age. Nothing of that
-//! is written into an item, so no item has to be woken up.
+//! its line, the jobs among its arguments have ended, and the consumer knows its task. The first such item starts, by
+//! priority and then by age. Nothing of that is written into an item, so no item has to be woken up.
+//!
+//! A *chore* is a job that a worker takes without calling its function: to fail it because an argument has failed, to
+//! cancel it, or to end it as the job that it has returned has ended. No pause, limit or line holds a chore back.
 //!
 //! The state is the queue's keys, which `keys.rs` describes. A [`WorkScheduler`] is an index of them. It is part of no
 //! snapshot, so its results must depend only on the keys and on the arguments, and never on earlier calls. Members keep
@@ -23,6 +26,7 @@
 //! ```
 
 mod choice;
+mod graph;
 pub(super) mod keys;
 mod limits;
 mod lines;
@@ -33,16 +37,19 @@ use std::sync::Arc;
 
 pub use choice::{ChosenItem, RateRoom, WorkChoice};
 pub use messages::{
-    Finish, KeptValue, Obstacle, Profile, RateRule, TakeRequest, TaskCounts, TaskRule, WorkBatch,
+    Finish, JobLinks, KeptValue, Obstacle, Profile, RateRule, TakeRequest, TaskCounts, TaskRule, WorkBatch,
 };
 
 use super::Revision;
-use keys::{KeyKind, Ticket};
+use graph::Graph;
+use keys::{JobHead, KeyKind, Returned, Rules, Ticket};
 use limits::Limits;
 use lines::Line;
 
 /// The key of an item, without the queue's prefix.
 type Path = Arc<[u8]>;
+/// The last part of the key of an item, which is the id of its job.
+type Name = Arc<[u8]>;
 /// The order of items: by priority, then by the revision of their creation, then by key.
 type Place = (i64, Revision, Path);
 /// Microseconds since 1970.
@@ -65,8 +72,9 @@ pub struct WorkScheduler {
     items: BTreeMap<Path, Item>,
     /// By the names of their items.
     tickets: BTreeMap<Box<[u8]>, Ticket>,
-    /// The task of each failed item, by its name.
-    failures: BTreeMap<Box<[u8]>, Arc<str>>,
+    /// The task of each failed item, and the revision of its failure.
+    failures: BTreeMap<Path, (Arc<str>, Revision)>,
+    graph: Graph,
     paused: BTreeSet<Box<[u8]>>,
     /// The ids of the living consumers.
     consumers: BTreeSet<Box<[u8]>>,
@@ -79,7 +87,7 @@ pub struct WorkScheduler {
     lines: BTreeMap<Box<str>, Line>,
     /// The items that name a consumer, whether it lives or not.
     held: BTreeMap<Box<[u8]>, BTreeSet<Path>>,
-    /// The items that have a time and are not running.
+    /// The times at which items that are not running become due, or expire.
     timed: BTreeSet<(Time, Path)>,
 }
 
@@ -99,6 +107,40 @@ struct Item {
     /// Empty for an item that is no job.
     task: Arc<str>,
     line: Option<Box<str>>,
+    rules: Option<Box<Rules>>,
+}
+
+/// What an item's rules say at some time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Condition {
+    Free,
+    /// It waits for other jobs.
+    Blocked,
+    Chore,
+}
+
+impl Item {
+    fn expires(&self) -> Option<Time> {
+        self.rules.as_ref()?.expires.filter(|_| self.tries == 0)
+    }
+
+    fn condition(&self, now: Time) -> Condition {
+        let Some(rules) = &self.rules else { return Condition::Free };
+        let is_doomed = rules.is_canceled
+            || (rules.arguments.failed > 0 && !rules.allows_failures)
+            || self.expires().is_some_and(|time| time <= now);
+        match rules.returned {
+            _ if is_doomed => Condition::Chore,
+            None | Some(Returned::Checked) if rules.arguments.live > 0 => Condition::Blocked,
+            None => Condition::Free,
+            Some(_) => Condition::Chore,
+        }
+    }
+
+    /// Returns the line that the item is in now. Once it has had a try, it stays there.
+    fn line_at(&self, now: Time) -> Option<&str> {
+        self.line.as_deref().filter(|_| self.tries > 0 || self.condition(now) == Condition::Free)
+    }
 }
 
 /// The items of one task.
@@ -106,12 +148,14 @@ struct Item {
 struct TaskItems {
     /// The items that nothing of their own holds back.
     ready: BTreeSet<Place>,
-    /// The items that are not running, by the time since which they are or will be due.
+    chores: BTreeSet<Place>,
+    /// The items that are neither running nor blocked, by the time since which they are or will be due.
     ages: BTreeSet<(Time, Path)>,
     /// The items that a worker has given back because it cannot start them.
     refused: BTreeSet<Path>,
     delayed: u64,
     in_line: u64,
+    blocked: u64,
     running: u64,
     failed: u64,
 }
@@ -123,7 +167,14 @@ impl WorkScheduler {
         match kind {
             KeyKind::Item => self.update_item(path, key),
             KeyKind::Ticket => self.update_ticket(name, key.map(|key| Ticket::parse(key.value))),
-            KeyKind::Failure => self.update_failure(name, key.map(|key| key.value)),
+            KeyKind::Failure => self.update_failure(path, key),
+            KeyKind::Needed => self.update_needed(name, key.is_some()),
+            KeyKind::Outcome => self.update_outcome(name, key.map(|key| key.created)),
+            KeyKind::Children => {
+                let names = key.map(|key| key.value.split(|byte| *byte == b' ').map(Into::into).collect());
+                self.update_owned(path, names);
+            }
+            KeyKind::Note => self.update_owned(path, key.map(|_| Vec::new())),
             KeyKind::Consumer => self.update_consumer(name, key.is_some()),
             KeyKind::Pause => {
                 // Two spellings of one name would each delete the other's entry, so names stay encoded.
@@ -143,9 +194,9 @@ impl WorkScheduler {
         }
     }
 
-    /// Returns whether the queue has no items, failures or consumers.
+    /// Returns whether the queue has no keys of jobs, and no consumers.
     pub fn is_unused(&self) -> bool {
-        self.tasks.is_empty() && self.consumers.is_empty()
+        self.tasks.is_empty() && self.consumers.is_empty() && self.graph.is_empty()
     }
 
     /// Returns the paths of the items that name a consumer, in order.
@@ -159,13 +210,19 @@ impl WorkScheduler {
         if let Some(path) = &known {
             self.change_line(path, false);
         }
-        if let Some(item) = new {
+        if let Some((item, needs)) = new {
             let path = known.unwrap_or_else(|| path.into());
             self.items.insert(path.clone(), item);
+            let arguments = self.set_edges(&path, needs);
+            if let Some(rules) = self.items.get_mut(&path).and_then(|item| item.rules.as_mut()) {
+                rules.arguments = arguments;
+            }
             self.change_line(&path, true);
-        } else {
-            self.items.remove(path);
+        } else if let Some(path) = known {
+            self.items.remove(&path);
+            self.set_edges(&path, Vec::new());
         }
+        self.follow_job(keys::name_of(path));
     }
 
     fn update_ticket(&mut self, name: &[u8], ticket: Option<Ticket>) {
@@ -184,15 +241,19 @@ impl WorkScheduler {
         }
     }
 
-    fn update_failure(&mut self, name: &[u8], value: Option<&[u8]>) {
-        if let Some(task) = self.failures.remove(name) {
+    fn update_failure(&mut self, path: &[u8], key: Option<QueueKey<'_>>) {
+        let path = Path::from(path);
+        if let Some((task, _)) = self.failures.remove(&path) {
             self.change_task(&task, |items| items.failed -= 1);
         }
-        if let Some(value) = value {
-            let task = self.task_name(&keys::task_of(value));
+        let job = key.map(|key| JobHead::of(key.value)).unwrap_or_default();
+        if let Some(key) = key {
+            let task = self.task_name(&job.task);
             self.change_task(&task, |items| items.failed += 1);
-            self.failures.insert(name.into(), task);
+            self.failures.insert(path.clone(), (task, key.created));
         }
+        self.set_edges(&path, job.needs());
+        self.follow_job(keys::name_of(&path));
     }
 
     fn update_consumer(&mut self, id: &[u8], is_alive: bool) {
@@ -214,13 +275,13 @@ impl WorkScheduler {
     fn set_time(&mut self, now: Time) {
         let (earlier, later) = (self.now.min(now), self.now.max(now));
         let crossed = self.timed_after(earlier).take_while(|(due, _)| *due <= later);
-        let paths: Vec<Path> = crossed.map(|(_, path)| path.clone()).collect();
+        let paths: BTreeSet<Path> = crossed.map(|(_, path)| path.clone()).collect();
         for path in &paths {
-            self.index(path, false);
+            self.change_line(path, false);
         }
         self.now = now;
         for path in &paths {
-            self.index(path, true);
+            self.change_line(path, true);
         }
     }
 
@@ -231,8 +292,11 @@ impl WorkScheduler {
     /// Adds an item to its line and to the index, or removes it from both. Another item may become first by that.
     fn change_line(&mut self, path: &Path, is_added: bool) {
         let item = &self.items[path];
-        let Some(name) = item.line.clone() else { return self.index(path, is_added) };
-        let position = Line::position(path, item, self.ticket_of(path).map_or(0, |ticket| ticket.first_due));
+        let Some(name) = item.line_at(self.now).map(Box::<str>::from) else {
+            return self.index(path, is_added);
+        };
+        let first_due = self.ticket_of(path).map_or(0, |ticket| ticket.first_due);
+        let position = Line::position(path, item, first_due, self.last_argument_ended(path));
         if !is_added {
             self.index(path, false);
         }
@@ -262,7 +326,8 @@ impl WorkScheduler {
     fn index(&mut self, path: &Path, is_added: bool) {
         let item = &self.items[path];
         let is_running = item.consumer.as_ref().is_some_and(|id| self.consumers.contains(id));
-        let is_first = item.line.as_ref().is_none_or(|line| self.lines[line].first() == Some(path));
+        let is_first = item.line_at(self.now).is_none_or(|line| self.lines[line].first() == Some(path));
+        let (condition, expires) = (item.condition(self.now), item.expires());
         let ticket = self.ticket_of(path);
         let is_refused = ticket.is_some_and(|ticket| ticket.refusal_of(item).is_some());
         let first_due = ticket.map_or(0, |ticket| ticket.first_due);
@@ -275,20 +340,26 @@ impl WorkScheduler {
                 self.held.remove(id);
             }
         }
-        if due > 0 && !is_running {
-            toggle(&mut self.timed, (due, path.clone()), is_added);
+        for time in [Some(due).filter(|due| *due > 0 && !is_running), expires].into_iter().flatten() {
+            toggle(&mut self.timed, (time, path.clone()), is_added);
         }
-        let is_delayed = due > self.now;
+        let (is_delayed, has_tries) = (due > self.now, item.tries > 0);
         let count = |count: &mut u64| *count = if is_added { *count + 1 } else { *count - 1 };
         self.change_task(&task, |items| {
             if is_running {
                 return count(&mut items.running);
             }
+            if condition == Condition::Blocked {
+                return count(&mut items.blocked);
+            }
             toggle(&mut items.ages, (since, path.clone()), is_added);
             if is_refused {
                 toggle(&mut items.refused, path.clone(), is_added);
             }
-            if is_delayed {
+            // In a full store, a consumer reserves an item by a delay, so a chore that has had a try obeys it.
+            if condition == Condition::Chore && !(is_delayed && has_tries) {
+                toggle(&mut items.chores, place, is_added);
+            } else if is_delayed {
                 count(&mut items.delayed);
             } else if is_first {
                 toggle(&mut items.ready, place, is_added);
@@ -301,7 +372,7 @@ impl WorkScheduler {
     fn change_task(&mut self, task: &Arc<str>, change: impl FnOnce(&mut TaskItems)) {
         let items = self.tasks.entry(task.clone()).or_default();
         change(items);
-        if items.ages.is_empty() && items.running == 0 && items.failed == 0 {
+        if items.ages.is_empty() && items.running == 0 && items.blocked == 0 && items.failed == 0 {
             self.tasks.remove(task);
         }
     }

@@ -113,8 +113,8 @@ def play(client, seed, without=None):
                     chosen, exhausted, _ = backlog.choose(request, {})
                     assert [item.key for item in sorted([it.item for it in chosen] + exhausted)] == expected
                     assert backlog.count(now * 10**6, {})[0] == counts
-                assert sum(row[5] for row in counts) == len(running)
-                assert sum(row[1] + row[3] + row[4] for row in counts) == len(twin.items) - len(running)
+                assert sum(row[3] for row in counts) == len(running)
+                assert sum(sum(row[1][:4]) for row in counts) == len(twin.items) - len(running)
                 offer = Offer.of(client._core.exchange_items(KEYS.prefix, [], request, 30.0))
                 assert [item.key for item in sorted([*offer.taken, *offer.exhausted])] == expected
                 total += len(offer.taken)

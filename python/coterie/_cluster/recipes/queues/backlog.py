@@ -15,7 +15,7 @@ import uuid
 from collections.abc import Iterable, Sequence
 from datetime import timedelta
 from math import isfinite
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from urllib.parse import quote
 
 from coterie._cluster.client.arguments import refused, seconds, text, whole_number
@@ -34,10 +34,11 @@ _REASON_MAX = 300
 PARKED = 32_503_680_000.0
 # The value of a ticket: when its item first became due, in seconds since 1970. These bytes sort as the times do.
 _TICKET = struct.Struct(">d")
-# The start of an item that is a job of `coterie.tasks`, as the scheduler reads it. Its groups are strings of JSON.
+# The start of an item that is a job of `coterie.tasks`, as the scheduler reads it. Its groups are JSON: the contents of
+# two strings, and an object. The empty group marks where the rules belong.
 _JOB = re.compile(
     rb'\{(?:"tagged": true, )?"task": "((?:[^"\\]|\\.)*?)(?: \(for workers newer than 0\.9\.0\))?"'
-    rb'(?:, "line": "((?:[^"\\]|\\.)*)")?, "args": \['
+    rb'(?:, "line": "((?:[^"\\]|\\.)*)")?()(?:, "rules": (\{[^{}]*\}))?(?=, "args": \[)'
 )
 
 
@@ -53,7 +54,7 @@ class StoredItem(NamedTuple):
     created: int
     key: bytes
     revision: int
-    #: When the item may be taken, in seconds since 1970.
+    #: When the item may be taken, in seconds since 1970. For a job that has started, see `started`.
     due: float
     tries: int
     #: The id of the consumer that last took the item, unless it gave the item back. For a failed item, this field holds
@@ -73,6 +74,21 @@ class StoredItem(NamedTuple):
     def name(self) -> bytes:
         """The last part of the item's key. The keys of the item's ticket and of its failure entry end the same way."""
         return self.key.rpartition(b"/")[2]
+
+    @property
+    def started(self) -> float | None:
+        """When a job's latest try has started, until it is given back. It is stored as a negative `due`."""
+        return -self.due if self.due < 0 else None
+
+    @property
+    def delayed_until(self) -> float | None:
+        """The end of the item's delay, which may have passed; None if it has no delay."""
+        return self.due if 0 < self.due != PARKED else None
+
+    def taken_by(self, consumer: str, *, starts: bool) -> StoredItem:
+        """Return the item as it is when a consumer has taken it. `starts` says that it is a job, and no chore."""
+        due = -time.time() if starts else self.due
+        return self._replace(tries=self.tries + 1, consumer=consumer, due=due)
 
     def untried(self) -> StoredItem:
         """Return the item as it was before it was taken, so that the try does not count."""
@@ -121,6 +137,20 @@ class Return(NamedTuple):
     has_failed: bool = False
 
 
+class Rewrite(NamedTuple):
+    """A transaction that ends a try. It must change or delete the item."""
+
+    steps: Sequence[Step]
+    #: What happens instead in a full store. None removes the item.
+    fallback: Return | None
+    #: Unless these hold, the item is given back, and the try does not count.
+    conditions: Sequence[Compare] = ()
+
+
+#: How a try ends. None removes the item.
+ItemEnd = Return | Rewrite | None
+
+
 class At(NamedTuple):
     """Stands for a delay that ends at a time. Items with the same time are due together, and so keep their order."""
 
@@ -166,6 +196,21 @@ def task_of(value: bytes) -> str:
 def line_of(value: bytes) -> str | None:
     """Return the line of the job in the value of an item, if it has one."""
     return _json_text(job[2]) if (job := _JOB.match(value)) and job[2] is not None else None
+
+
+def rules_of(value: bytes) -> dict[str, Any]:
+    """Return the rules of the job in the value of an item. `store/scheduler/keys.rs` and `tasks/_values.py` list them."""
+    with contextlib.suppress(ValueError):
+        return dict(json.loads(job[4])) if (job := _JOB.match(value)) and job[4] else {}
+    return {}
+
+
+def with_rules(value: bytes, rules: dict[str, Any], *, keeps_line: bool = True) -> bytes:
+    """Return a job with other rules."""
+    if (job := _JOB.match(value)) is None:
+        return value
+    end = job.start(3) if keeps_line or job[2] is None else job.start(2) - len(b', "line": "')
+    return b'%b, "rules": %b%b' % (value[:end], json.dumps(rules).encode(), value[job.end() :])
 
 
 def _json_text(content: bytes) -> str:
@@ -222,7 +267,7 @@ class Layout:
 
     @functools.cached_property
     def item_prefixes(self) -> tuple[bytes, bytes]:
-        """The prefixes of ordinary items, and of jobs in lines. Consumers of 0.10.0 do not see the second."""
+        """The prefixes of ordinary items, and of jobs with a line or rules. Consumers of 0.10.0 do not see the second."""
         return self.items, self.home + b"live+/item/"
 
     @property
@@ -237,8 +282,29 @@ class Layout:
 
     @functools.cached_property
     def scheduled(self) -> tuple[bytes, ...]:
-        """The prefixes of the keys on which the scheduler's choice depends."""
-        return self.watched, self.pauses, self.tickets
+        """The prefixes of the keys that the scheduler reads."""
+        return self.watched, self.pauses, self.tickets, self.failed, self.home + b"child/", *self.valueless
+
+    @functools.cached_property
+    def valueless(self) -> tuple[bytes, ...]:
+        """Those of `scheduled` whose values it does not need."""
+        return self.needed(""), self.outcome(""), self.home + b"note/"
+
+    def needed(self, job: str) -> bytes:
+        """Return the key that asks for the outcome of a job to be stored."""
+        return self.home + b"needed/" + job.encode()
+
+    def outcome(self, job: str) -> bytes:
+        """Return the key that holds the outcome of a job while others need it."""
+        return self.home + b"outcome/" + job.encode()
+
+    def child(self, job: str, name: str) -> bytes:
+        """Return a key that names children of a job, until its function returns."""
+        return self.home + f"child/{job}.{name}".encode()
+
+    def note(self, job: str, name: str) -> bytes:
+        """Return a key that is deleted when a job is neither in the queue nor among the failures."""
+        return self.home + f"note/{job}.{name}".encode()
 
     def pause(self, task: str) -> bytes:
         """Return the key that exists while a task is paused."""
@@ -263,15 +329,16 @@ class Layout:
 
     def prefix_for(self, job: bytes) -> bytes:
         """Return the prefix of the item of a job."""
-        return self.item_prefixes[line_of(job) is not None]
+        head = _JOB.match(job)
+        return self.item_prefixes[bool(head and (head[2], head[4]) != (None, None))]
 
     def consumer(self, consumer: str) -> bytes:
         """Return the key that exists while a consumer lives."""
         return self.consumers + consumer.encode()
 
-    def group(self, key: str, prefix: bytes = b"") -> bytes:
-        """Return the prefix shared by the items with this `key` argument, among the ordinary ones or under `prefix`."""
-        return (prefix or self.items) + _digest(text("key", key))
+    def group(self, key: str) -> bytes:
+        """Return the prefix shared by the ordinary items with this `key` argument."""
+        return self.items + _digest(text("key", key))
 
     def new_item(self, value: Value, priority: int, delay: Delay, group: bytes) -> StoredItem:
         """Build an item from the arguments of `put`. Its key begins with `group`, by default that of ordinary items."""
@@ -305,9 +372,15 @@ class Layout:
         ]
 
     def revived(self, failure: StoredItem) -> StoredItem:
-        """Return a failed item with its tries reset, and a new key, so that it goes to the end of the queue."""
-        key = _new_key(self.prefix_for(failure.value) + failure.name[:-32])
-        return failure._replace(key=key, tries=0, consumer="", due=0.0)
+        """Return a failed item with its tries reset. A job keeps its name, by which others depend on it."""
+        value = failure.value
+        if rules := rules_of(value):
+            kept = {name: rule for name, rule in rules.items() if name not in ("expires", "held", "writes")}
+            value = with_rules(value, kept | ({"returned": "unchecked"} if "returned" in rules else {}))
+        prefix = self.prefix_for(value)
+        key = prefix + failure.name if task_of(value) else _new_key(prefix + failure.name[:-32])
+        tries = failure.tries if "returned" in rules else 0
+        return failure._replace(key=key, tries=tries, consumer="", due=0.0, value=value)
 
     def addition(self, *items: StoredItem) -> list[Step]:
         """Return the steps that add items, each with its ticket, a second key that `choosers` explains."""
@@ -321,7 +394,9 @@ class Layout:
 
     def revival(self, failure: StoredItem, item: StoredItem) -> list[Step]:
         """Return the steps that replace a failure with an item."""
-        return [*self.discarding(failure), *self.addition(item)]
+        job = failure.name.decode()
+        notes: list[Step] = [("delete", self.note(job, name), False) for name in ("final", "progress")]
+        return [*self.discarding(failure), *(notes if task_of(item.value) else ()), *self.addition(item)]
 
     def discarding(self, failure: StoredItem) -> list[Step]:
         """Return the steps that delete a failure and its traceback."""
@@ -330,6 +405,10 @@ class Layout:
     def removal(self, item: StoredItem) -> list[Step]:
         """Return the steps that delete an item and its ticket."""
         return [("delete", item.key, False), ("delete", self.tickets + item.name, False)]
+
+    def failing(self, failure: StoredItem) -> list[Step]:
+        """Return the steps that move an item to the failures, in the form that `StoredItem.failed` returns."""
+        return [*self.removal(failure), ("put", self.failed + failure.name, failure.record())]
 
     def last_changes(self, batch: list[RawEvent]) -> tuple[int, int]:
         """Return the revisions of the last event that may have freed an item, and of the last end of an item; or 0.

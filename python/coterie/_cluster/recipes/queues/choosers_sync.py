@@ -27,6 +27,7 @@ from coterie._cluster.recipes.queues.backlog import Layout, StoredItem, is_unwri
 from coterie._cluster.recipes.queues.scheduling import (
     Backlog,
     Chosen,
+    Links,
     Offer,
     Profile,
     RateRule,
@@ -59,8 +60,8 @@ _ASK_AGAIN = 60.0
 _GUARD_TTL = 600.0
 # The `due` of an item that a copy must not choose again.
 _NEVER = 1e12
-# An item that is done has at most four steps: two keys to keep, and the deletion of two keys.
-_DONE_MAX = STEPS_MAX // 4
+# An item that is done has at most five steps: two keys to keep, its outcome, and the deletion of two keys.
+_DONE_MAX = STEPS_MAX // 5
 
 
 class Chooser:
@@ -160,6 +161,7 @@ class CopyChooser(Follower):
             revision = max(revision, self._taken_at)
             self.wait_until(lambda: self.revision >= revision, _EVENT_TIMEOUT)
             self.wait(revision)
+            self._delete_garbage()
             return self._take_first(consumer, count, isolates=isolates)
 
     def exchange(self, done: Sequence[Done], _consumer: str, _count: int) -> Offer:
@@ -171,15 +173,19 @@ class CopyChooser(Follower):
             steps: list[Step] = [("put", *each) for _, kept in batch for each in kept]
             steps += [step for item, _ in batch for step in self._keys.removal(item)]
             conditions = [unchanged(item) for item, _ in batch]
+            for item, kept in batch:
+                job = item.name.decode()
+                if kept and self._backlog.is_needed(item):
+                    steps.append(("put", self._keys.outcome(job), kept[0][1]))
+                elif kept:
+                    conditions.append(("version", "==", self._keys.needed(job), False, 0))
             succeeded, _, revision = self.core.transaction(conditions, steps, [], self.timeout)
             finished += [succeeded] * len(batch)
         return Offer(finished, revision=revision)
 
     def give_back(self, item: StoredItem, *, has_failed: bool) -> int | None:
         """As `MemberChooser.give_back`."""
-        steps: list[Step] = [("put", item.key, item.record())]
-        if has_failed:
-            steps = [*self._keys.removal(item), ("put", self._keys.failed + item.name, item.record())]
+        steps: list[Step] = self._keys.failing(item) if has_failed else [("put", item.key, item.record())]
         try:
             succeeded, _, revision = self.core.transaction([unchanged(item)], steps, [], self.timeout)
         except RequestError as error:
@@ -196,8 +202,30 @@ class CopyChooser(Follower):
         entries = [entry for prefix in self._keys.item_prefixes for entry in self._read_if_allowed(prefix)]
         return [entry for entry in entries if StoredItem.of(entry).consumer == consumer != ""]
 
+    def links(self, job: str, revision: int) -> Links:
+        """Return what depends on a job, as of a revision or later."""
+        self.wait_until(lambda: self.revision >= revision, _EVENT_TIMEOUT)
+        self.wait(revision)
+        with self.changed:
+            return self._backlog.links(job)
+
+    def _delete_garbage(self) -> None:
+        """Delete the keys that no job needs. Whoever needs one again also writes it again."""
+        while True:
+            with self.changed:
+                keys, revision = self._backlog.garbage(), self.revision
+            if not keys:
+                return
+            conditions: list[Compare] = [("mod_revision", "<", key, False, revision + 1) for key in keys]
+            steps: list[Step] = [("delete", key, False) for key in keys]
+            try:
+                self.core.transaction(conditions, steps, [], self.timeout)
+            except AuthError:
+                return
+            self._await_change(revision)
+
     def _read(self) -> None:
-        """Read the keys that the scheduler needs, and leave out results and failures."""
+        """Read the keys that the scheduler needs, and leave out results."""
         live, *others = self._keys.scheduled
         entries = self.kv.range(live)
         for prefix in others:
@@ -206,7 +234,7 @@ class CopyChooser(Follower):
 
     def _read_if_allowed(self, prefix: bytes, revision: int | None = None) -> list[Entry]:
         with contextlib.suppress(AuthError):
-            return self.kv.range(prefix, revision=revision)
+            return self.kv.range(prefix, revision=revision, keys_only=prefix in self._keys.valueless)
         return []
 
     def _take_first(self, consumer: str, count: int, *, isolates: bool) -> Offer:
@@ -251,7 +279,7 @@ class CopyChooser(Follower):
         first = batch[0]
         if not consumer:
             return self._claim_ticket(first, revision)
-        taken = [each.item._replace(tries=each.item.tries + 1, consumer=consumer) for each in batch]
+        taken = [each.taken_by(consumer) for each in batch]
         key = self._keys.consumer(consumer)
         guards = [] if first.line is None else [self._keys.guard("line", first.line)]
         guards += [self._keys.guard("task", first.task)] if first.has_concurrency else []
@@ -282,7 +310,7 @@ class CopyChooser(Follower):
 
     def _checks(self, batch: list[Chosen]) -> list[Compare]:
         """Return the conditions that items are unchanged, and that their tasks are not paused."""
-        tasks = dict.fromkeys(each.task for each in batch if each.task)
+        tasks = dict.fromkeys(each.task for each in batch if each.task and not each.is_chore)
         return [*(unchanged(each.item) for each in batch), *map(self._keys.is_not_paused, tasks)]
 
     def _claim_ticket(self, chosen: Chosen, revision: int) -> Offer | None:

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import contextlib
 import enum
+import logging
 import queue
 import time
 import weakref
@@ -30,7 +31,15 @@ from coterie._cluster.client.holds import checked_ttl
 from coterie._cluster.client.threads import owner, sleep, try_spawn
 from coterie._cluster.recipes.copies import Uncopied, at_fork
 from coterie._cluster.recipes.followers_sync import Source, persist
-from coterie._cluster.recipes.queues.backlog import Layout, Retries, Return, StoredItem, unchanged
+from coterie._cluster.recipes.queues.backlog import (
+    ItemEnd,
+    Layout,
+    Retries,
+    Return,
+    Rewrite,
+    StoredItem,
+    unchanged,
+)
 from coterie._cluster.recipes.queues.choosers_sync import Chooser, Done
 from coterie._cluster.recipes.queues.items import ItemsInProgress, Requests
 from coterie._cluster.recipes.queues.leases_sync import ConsumerLease
@@ -42,10 +51,12 @@ from coterie.exceptions import (
     CoterieError,
     LockLostError,
     OverloadedError,
+    RequestError,
     StoppedError,
     UnavailableError,
 )
 
+_log = logging.getLogger("coterie.client")
 # Seconds between two attempts to take an item during an outage.
 _RETRY_INTERVAL = 0.1
 # Seconds between two checks whether the open requests have ended.
@@ -99,6 +110,8 @@ class QueueConsumer(Uncopied):
         self.base: QueueConsumer | None = None
         #: Called with each item that this consumer moves to the failures although it has not tried it.
         self.on_exhausted: Callable[[StoredItem], None] = lambda _: None
+        #: Returns how such an item fails, given the reason.
+        self.failure_of: Callable[[StoredItem, str], ItemEnd] = _plain_failure
         #: Called with the tasks whose due jobs cannot start, and the reasons.
         self.on_obstacles: Callable[[dict[str, str]], None] = lambda _: None
         self._create_parts()
@@ -258,7 +271,7 @@ class QueueConsumer(Uncopied):
         Either its last consumer could not do so, or that consumer allowed more tries than this one does.
         """
         reason = "its consumer died or was disconnected" if item.consumer else "no tries left"
-        if revision := self.chooser.current.give_back(item.failed(reason), has_failed=True):
+        if revision := self._store_end(item, self.failure_of(item, reason)):
             announce(self.siblings, revision)
             self.on_exhausted(item)
 
@@ -283,21 +296,15 @@ class QueueConsumer(Uncopied):
 
     # Ending a try
 
-    def finish(self, item: StoredItem, returned: Return | None) -> None:
+    def finish(self, item: StoredItem, returned: ItemEnd) -> None:
         """Remove an item that this consumer has taken, or give it back."""
         self.watch.keep(self)
         stored = item
         if self.reservations.items:
             stored = item._replace(revision=self.reservations.stop(item))
-            returned = returned and returned._replace(item=returned.item._replace(revision=stored.revision))
-        if returned is None:
-            succeeded, _, revision = self.context.core.transaction(
-                [unchanged(stored)], self.keys.removal(item), [], self.context.timeout
-            )
-        else:
-            revision = self.chooser.current.give_back(returned.item, has_failed=returned.has_failed) or 0
-            succeeded = revision != 0
-        self.forget([item], revision if succeeded else 0, frees_items=returned is not None)
+        revision = self._store_end(stored, returned)
+        succeeded = revision != 0
+        self.forget([item], revision, frees_items=returned is not None)
         if not succeeded and self.in_progress.are_withdrawn:
             raise StoppedError(f"the client is closed, and has given the item back to {self.name!r}")
         if not succeeded:
@@ -305,6 +312,29 @@ class QueueConsumer(Uncopied):
                 f"the item was deleted, or went to another consumer of {self.name!r} because this one was disconnected for too long",
                 token=item.revision,
             )
+
+    def _store_end(self, item: StoredItem, end: ItemEnd) -> int:
+        """Store the end of a try, and return the revision; 0 if the item has changed."""
+        core = self.context.core
+        if isinstance(end, Rewrite):
+            try:
+                conditions = [unchanged(item), *end.conditions]
+                succeeded, _, revision = core.transaction(conditions, end.steps, [], self.context.timeout)
+            except (*OUTAGES, StoppedError):
+                raise
+            except RequestError as error:  # a full store, or a request that is too large
+                if end.fallback is not None:
+                    _log.warning("only a part of the end of %s is stored: %s", item.name.decode(), error)
+                return self._store_end(item, end.fallback)
+            if succeeded or not end.conditions:
+                return revision if succeeded else 0
+            end = Return(item.untried())
+        if end is not None:
+            returned = end.item._replace(revision=item.revision)
+            return self.chooser.current.give_back(returned, has_failed=end.has_failed) or 0
+        steps = self.keys.removal(item)
+        succeeded, _, revision = core.transaction([unchanged(item)], steps, [], self.context.timeout)
+        return revision if succeeded else 0
 
     def forget(self, items: Sequence[StoredItem], revision: int, *, frees_items: bool) -> None:
         """Note that items are no longer in progress, as of a revision; 0 if they were lost."""
@@ -322,7 +352,7 @@ class QueueConsumer(Uncopied):
             with contextlib.suppress(CoterieError):
                 self._leave_unless_draining()
 
-    def finish_later(self, item: StoredItem, returned: Return | None) -> bool:
+    def finish_later(self, item: StoredItem, returned: ItemEnd) -> bool:
         """Call `finish` in the background, retrying until the cluster answers. Return False if the client is closed."""
         can_send = not (self.context.core.is_closed() or self.watch.is_forked)
         return can_send and try_spawn(persist, self.finish, item, returned)
@@ -364,3 +394,7 @@ class QueueConsumer(Uncopied):
         # There is no lease if `__init__` has refused its arguments.
         if hasattr(self, "lease") and self.state is State.OPEN:
             self.lease.release_later()
+
+
+def _plain_failure(item: StoredItem, reason: str) -> Return:
+    return Return(item.failed(reason), has_failed=True)

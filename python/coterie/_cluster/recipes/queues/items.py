@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from coterie._cluster.recipes.copies import Uncopied
-from coterie._cluster.recipes.queues.backlog import Retries, Return, StoredItem, described
+from coterie._cluster.recipes.queues.backlog import ItemEnd, Retries, Return, StoredItem, described
 from coterie.exceptions import RequestError, StoppedError
 
 _log = logging.getLogger("coterie.client")
@@ -80,7 +80,7 @@ class _Consumer(Protocol):
     name: str
     retries: Retries
 
-    def finish_later(self, item: StoredItem, returned: Return | None) -> bool: ...
+    def finish_later(self, item: StoredItem, returned: ItemEnd) -> bool: ...
 
 
 class TakenItem(Uncopied):
@@ -94,7 +94,7 @@ class TakenItem(Uncopied):
         self._state = ItemState.TAKEN
         self._process = os.getpid()
         # How the failed call of an unconfirmed item would have given it back; None if that call was `done`.
-        self._decision: Return | None = None
+        self._decision: ItemEnd = None
 
     def _is_pending(self) -> bool:
         """Return whether this process still has to finish the item or give it back."""
@@ -106,9 +106,7 @@ class TakenItem(Uncopied):
         if self._state is ItemState.ENDED:
             raise RequestError(f"{self!r} was already done or given back: get another item")
 
-    def _ending(
-        self, error: BaseException | None, is_shutdown: Callable[[BaseException], bool]
-    ) -> Return | None:
+    def _ending(self, error: BaseException | None, is_shutdown: Callable[[BaseException], bool]) -> ItemEnd:
         """Return how the end of a block gives the item back; None if the item is done."""
         if self._state is ItemState.UNCONFIRMED:
             return self._decision
@@ -118,7 +116,7 @@ class TakenItem(Uncopied):
             return Return(self._stored.untried())
         return self._queue.retries.after_failure(self._stored, described(error))
 
-    def _end_later(self, returned: Return | None) -> None:
+    def _end_later(self, returned: ItemEnd) -> None:
         """Finish or give back the item in the background.
 
         Garbage collection may never do so, because a variable in the worker's loop may refer to this object forever.

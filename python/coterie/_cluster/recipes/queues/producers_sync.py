@@ -35,34 +35,28 @@ class Producer:
         """Raise the exception that `put` would raise for any item."""
         check_usable(self._context)
 
-    def put(
-        self,
-        value: Value,
-        priority: int = 0,
-        delay: Delay = 0.0,
-        key: str | None = None,
-        prefix: bytes = b"",
-    ) -> bytes:
-        """Add an item and return its key. If an item with the same `key` is waiting, return that item's key.
-
-        A job has the `prefix` that `Layout.prefix_for` returns.
-        """
+    def put(self, value: Value, priority: int, delay: Delay, key: str | None) -> bytes:
+        """Add an item and return its key. If an item with the same `key` is waiting, return that item's key."""
         check_usable(self._context)
-        keys = self._keys
-        item = keys.new_item(value, priority, delay, prefix if key is None else keys.group(key, prefix))
-        groups = (
-            [] if key is None else [keys.group(key, it) for it in (keys.item_prefixes if prefix else [b""])]
-        )
+        groups = [] if key is None else [self._keys.group(key)]
+        item = self._keys.new_item(value, priority, delay, groups[0] if groups else b"")
         while True:
-            conditions: list[Compare] = []
-            for group in groups:
-                others = self._kv.range(group)
-                for other in map(StoredItem.of, others):
-                    if self._is_waiting(other):
-                        return other.key
-                conditions.append(("mod_revision", "<", group, True, others.revision + 1))
-            if self.add(conditions, keys.addition(item)):
+            others, conditions = self.read_groups(groups)
+            for other in others:
+                if self.is_waiting(other):
+                    return other.key
+            if self.add(conditions, self._keys.addition(item)):
                 return item.key
+
+    def read_groups(self, groups: Sequence[bytes]) -> tuple[list[StoredItem], list[Compare]]:
+        """Return the items under some prefixes, and the conditions that none has been added or changed since."""
+        items: list[StoredItem] = []
+        conditions: list[Compare] = []
+        for group in groups:
+            entries = self._kv.range(group)
+            items += map(StoredItem.of, entries)
+            conditions.append(("mod_revision", "<", group, True, entries.revision + 1))
+        return items, conditions
 
     def add(self, conditions: Sequence[Compare], steps: Sequence[Step]) -> bool:
         """Run a transaction that adds an item, and return whether its conditions held."""
@@ -71,7 +65,7 @@ class Producer:
             announce(self.siblings, revision)
         return succeeded
 
-    def _is_waiting(self, item: StoredItem) -> bool:
+    def is_waiting(self, item: StoredItem) -> bool:
         """Return whether an item is waiting for its next try: no consumer holds it, or its consumer is gone."""
         if not item.consumer:
             return True

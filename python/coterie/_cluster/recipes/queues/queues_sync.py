@@ -14,7 +14,7 @@ from coterie._cluster.client.threads import is_shutdown, owner
 from coterie._cluster.client.values import Value
 from coterie._cluster.recipes.copies import Uncopied
 from coterie._cluster.recipes.followers_sync import Closing
-from coterie._cluster.recipes.queues.backlog import Return, StoredItem, due_after, unchanged
+from coterie._cluster.recipes.queues.backlog import ItemEnd, Return, StoredItem, due_after, unchanged
 from coterie._cluster.recipes.queues.consumers_sync import QueueConsumer
 from coterie._cluster.recipes.queues.items import ItemState, TakenItem
 from coterie._cluster.recipes.queues.joining_sync import await_empty
@@ -100,7 +100,7 @@ class WorkItem(TakenItem):
         """
         self._end(Return(self._stored.untried()._replace(due=due_after(delay))))
 
-    def _end(self, returned: Return | None) -> None:
+    def _end(self, returned: ItemEnd) -> None:
         self._check()
         check_not_applying()
         try:
@@ -300,7 +300,10 @@ class WorkQueue(Uncopied, Closing):
     def retry_failures(self) -> int:
         """Put all failed items back into the queue with their tries reset, and return how many there were."""
         count = 0
-        for failure in map(StoredItem.of, self._kv.range(self._keys.failed)):
+        # The oldest first, because a job that has failed for another one would otherwise fail again.
+        for failure in sorted(
+            map(StoredItem.of, self._kv.range(self._keys.failed)), key=lambda it: it.created
+        ):
             item = self._keys.revived(failure)
             note_enqueued(item.key)
             steps = self._keys.revival(failure, item)

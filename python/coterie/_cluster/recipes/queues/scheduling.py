@@ -98,9 +98,24 @@ class Chosen(NamedTuple):
     item: StoredItem
     #: Empty if the item is no job.
     task: str
+    #: Whether a worker takes it only to fail, cancel or end it.
+    is_chore: bool
     line: str | None
     has_concurrency: bool
     rate: RateRule | None
+
+    def taken_by(self, consumer: str) -> StoredItem:
+        """Return the item as it is when a consumer has taken it."""
+        return self.item.taken_by(consumer, starts=bool(self.task) and not self.is_chore)
+
+
+class Links(NamedTuple):
+    """What depends on a job. `store/scheduler/messages.rs` describes the fields."""
+
+    dependents: list[str]
+    revivable: list[str]
+    has_others: bool
+    waits_for_itself: bool
 
 
 def next_claim(chosen: Sequence[Chosen], count: int, *, has_rivals: bool) -> list[Chosen]:
@@ -133,13 +148,13 @@ class Backlog(View):
 
     def install(self, entries: Entries) -> None:
         for key in (self.items.keys() | self._others) - {entry.key for entry in entries}:
-            self._remove(key)
+            self.remove(key)
         self.add(entries)
 
     def apply(self, events: list[Event]) -> None:
         for kind, entry, _ in events:
             if kind == "delete":
-                self._remove(entry.key)
+                self.remove(entry.key)
             elif entry.key.startswith(self._keys.scheduled):
                 self.add([entry])
 
@@ -174,7 +189,20 @@ class Backlog(View):
         rows, rates = self._scheduler.count(now, waits)
         return rows, rates
 
-    def _remove(self, key: bytes) -> None:
+    def links(self, job: str) -> Links:
+        """Return what depends on a job."""
+        return Links(*self._scheduler.links(job.encode()))
+
+    def garbage(self) -> list[bytes]:
+        """Return keys that no job needs, as many as one transaction can delete."""
+        return [self._keys.prefix + path for path in self._scheduler.garbage(STEPS_MAX)]
+
+    def is_needed(self, item: StoredItem) -> bool:
+        """Return whether the outcome of a job must be stored."""
+        return self._keys.needed(item.name.decode()) in self._others
+
+    def remove(self, key: bytes) -> None:
+        """Note that a key does not exist."""
         self.items.pop(key, None)
         for keys in (self._others, self.consumers, self.without_ticket):
             keys.discard(key)

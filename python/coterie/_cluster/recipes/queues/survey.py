@@ -16,7 +16,7 @@ from coterie._cluster.client.holders import Label, read_label
 from coterie._cluster.client.keys import prefix_end
 from coterie._cluster.client.values import Entry
 from coterie._cluster.recipes.queues.backlog import Layout, StoredItem
-from coterie._cluster.recipes.queues.scheduling import Backlog, RateRule
+from coterie._cluster.recipes.queues.scheduling import Backlog, Links, RateRule
 from coterie._cluster.recipes.rates import Rate, decision_of
 from coterie.exceptions import OverloadedError, RequestError, StoppedError
 
@@ -47,8 +47,8 @@ class TaskCounts(NamedTuple):
         For how long the oldest waiting job has been due; 0 if none is. None if an earlier release has stored no time.
     waits_for : dict
         The number of waiting jobs for each reason. The others wait only for a free slot. The reasons are ``"paused"``,
-        ``"rate"``, ``"concurrency"``, ``"line"``, ``"delay"``, ``"no worker"`` if none knows the task, and
-        ``"refused"`` if a worker has given the job back because it cannot start it.
+        ``"rate"``, ``"concurrency"``, ``"line"``, ``"delay"``, ``"jobs"`` if they depend on other jobs, ``"no worker"``
+        if none knows the task, and ``"refused"`` if a worker has given the job back because it cannot start it.
     refusal : str
         Why one of the refused jobs cannot start.
 
@@ -83,6 +83,7 @@ class QueueSurvey:
         self._timeout = timeout
         self.reads = 0
         self.commands = 0
+        self._backlog: Backlog | None = None
 
     @functools.cached_property
     def consumers(self) -> list[Consumer]:
@@ -147,9 +148,20 @@ class QueueSurvey:
                 rows, _ = backlog.count(now, {**waits})
         return {row[0]: _counts_of(row, now) for row in rows}
 
+    def links(self, job: str) -> Links:
+        """Return what depends on a job. Unless members answer, the first call reads the queue, for all later ones."""
+        while self._backlog is None:
+            try:
+                return Links(*self._core.job_links(self._keys.prefix, job, self._timeout))
+            except (OverloadedError, StoppedError):
+                raise
+            except RequestError:
+                self._backlog = self._copy(inf)
+        return self._backlog.links(job)
+
     def _copy(self, end: float) -> Backlog | None:
         backlog = Backlog(self._keys)
-        for prefix in (*self._keys.scheduled, self._keys.failed):
+        for prefix in self._keys.scheduled:
             for entry in self._read_all(prefix):
                 backlog.add([entry])
                 if time.monotonic() > end:
@@ -188,15 +200,16 @@ def oldest_due_age(counts: dict[str, TaskCounts] | None) -> float | None:
 
 
 def _counts_of(row: CountsRow, now: int) -> TaskCounts:
-    _, ready, obstacle, in_line, delayed, running, failed, oldest, refused, refusal = row
+    _, (ready, in_line, blocked, delayed, refused), obstacle, running, failed, oldest, refusal = row
     # A refused job is delayed until workers look at it again, and then counts among the ready ones.
     due_again = max(refused - delayed, 0)
     reasons = {
         obstacle or "": ready - due_again,
         "line": in_line,
+        "jobs": blocked,
         "delay": delayed - refused,
         "refused": refused,
     }
     age = 0.0 if oldest is None else (now - oldest) / 1e6 if oldest else None
     waits_for = {reason: count for reason, count in reasons.items() if reason and count > 0}
-    return TaskCounts(ready + in_line + delayed, running, failed, age, waits_for, refusal)
+    return TaskCounts(ready + in_line + blocked + delayed, running, failed, age, waits_for, refusal)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-#: Each is called with the keys of items.
+#: Each is called with the keys of items. Only their queues and their names need be exact.
 enqueue_listeners: list[Callable[[Sequence[bytes]], None]] = []
 
 
 def note_enqueued(*keys: bytes) -> None:
     """Tell the listeners of jobs that this process has enqueued."""
-    for listener in enqueue_listeners:
+    for listener in enqueue_listeners.copy():
         listener(keys)

@@ -5,12 +5,11 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
-from coterie._cluster.client.cores import Compare
-from coterie._cluster.recipes.queues.backlog import StoredItem, unchanged
+from coterie._cluster.recipes.queues.backlog import unchanged
 from coterie._cluster.recipes.queues.consumers_sync import QueueConsumer
 from coterie._cluster.recipes.queues.items import mark_ended, stored_item_of
 from coterie._cluster.recipes.queues.queues_sync import WorkItem, WorkQueue, consumer_of, queue_of
-from coterie._cluster.recipes.queues.scheduling import Offer, Profile
+from coterie._cluster.recipes.queues.scheduling import Chosen, Offer, Profile
 
 #: The most items that one request finishes, and the most that it takes.
 BATCH_MAX = 1024
@@ -66,13 +65,14 @@ class BatchTaker:
         return [WorkItem(self._consumer, item) for item in offer.taken]
 
 
-def take_exactly(queue: WorkQueue, item: StoredItem, condition: Compare) -> WorkItem | None:
-    """Take one particular item, wherever it stands in the queue. Return None if it has changed, or a condition fails."""
+def take_exactly(queue: WorkQueue, chosen: Chosen) -> WorkItem | None:
+    """Take one particular item, wherever it stands in the queue. Return None if it has changed, or is paused."""
     consumer = consumer_of(queue)
     context = consumer.context
-    taken = item._replace(tries=item.tries + 1, consumer=consumer.join())
+    taken = chosen.taken_by(consumer.join())
+    pause = [] if chosen.is_chore else [consumer.keys.is_not_paused(chosen.task)]
     succeeded, _, revision = context.core.transaction(
-        [unchanged(item), condition], [("put", item.key, taken.record())], [], context.timeout
+        [unchanged(chosen.item), *pause], [("put", taken.key, taken.record())], [], context.timeout
     )
     if not succeeded:
         return None

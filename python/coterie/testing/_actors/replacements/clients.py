@@ -79,7 +79,7 @@ class ClientProcess(Process):
         return client
 
     @contextlib.contextmanager
-    def alarm(self, seconds: float, error: Exception) -> Iterator[None]:
+    def alarm(self, seconds: float, error: BaseException) -> Iterator[None]:
         """Raise `error` in the block after some simulated seconds."""
         thread: Any = current.thread
         thread.alarm = self.simulation.scheduler.now + nanoseconds(seconds), error

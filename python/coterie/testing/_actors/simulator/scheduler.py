@@ -85,7 +85,7 @@ class Thread:
         self.is_ready: Callable[[], object] | None = None
         self.deadline = NEVER
         #: When to raise an error in the thread, and which.
-        self.alarm: tuple[int, Exception] | None = None
+        self.alarm: tuple[int, BaseException] | None = None
         self.is_done = False
         #: How often the thread has waited, and how often `Ended` was raised in it.
         self.waits = 0

@@ -1,0 +1,144 @@
+"""Stores new jobs. One transaction adds a job, looks for its duplicates, and keeps the results that it needs."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from coterie._cluster.client.contexts_async import Context
+from coterie._cluster.client.cores import STEPS_MAX, Compare, Step
+from coterie._cluster.recipes.queues.backlog import rules_of
+from coterie._cluster.recipes.queues.producers_async import Producer
+from coterie.exceptions import TaskError, UnavailableError
+from coterie.tasks._new_jobs import NewJob, Pins, fits, size_of_steps
+from coterie.tasks._requests_async import read_job
+
+if TYPE_CHECKING:
+    from coterie.tasks._store import JobStore
+
+# Seconds for which the results of a job's arguments are kept, while the job itself is not stored yet.
+_HOLD_TTL = 3600.0
+
+
+class Enqueuer:
+    """Adds jobs to the queue of a store."""
+
+    def __init__(self, context: Context, store: JobStore, producer: Producer) -> None:
+        self._context = context
+        self._store = store
+        self._keys = store.keys
+        self._producer = producer
+
+    async def add(self, jobs: Sequence[NewJob]) -> list[str]:
+        """Store a batch of jobs, and return their ids. A job that exists already has the id of that one."""
+        if all(job.is_plain for job in jobs):
+            await self._producer.add([], self._keys.addition(*[job.item for job in jobs]))
+            return [job.id for job in jobs]
+        ids = {job.id: job.id for job in jobs}
+        pins = Pins(self._keys, {id: key for job in jobs for id, key in job.arguments.items()})
+        while jobs:
+            conditions: list[Compare] = []
+            steps: list[Step] = []
+            for job in jobs:
+                ids[job.id] = await self._plan(pins.resolved(job), conditions, steps)
+            if await self._commit(pins, conditions, steps):
+                break
+            remaining = []
+            for job in jobs:
+                if job.record and (earlier := await self._context.kv.get(job.record)) is not None:
+                    ids[job.id] = earlier.decode()
+                elif job.replaces is None or await self._is_unchanged(job.replaces):
+                    remaining.append(job)
+                else:
+                    ids[job.id] = job.id
+            jobs = remaining
+            pins.keep_only({id for job in jobs for id in job.arguments})
+            await self._read(pins, pins.live())
+        return [*ids.values()]
+
+    async def _is_unchanged(self, key: bytes) -> bool:
+        entry = await self._context.kv.entry(key)
+        return entry is not None and entry.version == 1
+
+    async def _plan(self, job: NewJob, conditions: list[Compare], steps: list[Step]) -> str:
+        """Add to a transaction what a job needs, and return its id or that of the job which absorbs it."""
+        id = job.id
+        if job.group and (duplicate := await self._find_duplicate(job, conditions)):
+            id = duplicate
+            if job.replaces is not None:
+                steps += [*self._keys.removal(job.item), self._store.step_to_move(job.id, id)]
+        else:
+            steps += self._keys.addition(job.item)
+            if job.unique_for is not None:
+                steps.append(("put", self._store.key("unique", job.group), id.encode(), job.unique_for))
+        if job.replaces is not None:
+            conditions.append(("version", "==", job.replaces, False, 1))
+        if job.record:
+            conditions.append(("version", "==", job.record, False, 0))
+            steps += [("put", job.record, id.encode()), ("put", self._keys.needed(id), b"")]
+        return id
+
+    async def _find_duplicate(self, job: NewJob, conditions: list[Compare]) -> str | None:
+        """Return the id of a job that absorbs this one. Otherwise, add the conditions that none has appeared."""
+        groups = [prefix + job.group.encode() for prefix in self._keys.item_prefixes]
+        others, absences = await self._producer.read_groups(groups)
+        for other in others:
+            rules = rules_of(other.value)
+            if "held" in rules or "canceled" in rules:
+                continue
+            if job.unique_for is not None or (
+                "returned" not in rules and await self._producer.is_waiting(other)
+            ):
+                return other.name.decode()
+        if job.unique_for is not None:
+            key = self._store.key("unique", job.group)
+            if (earlier := await self._context.kv.get(key)) is not None:
+                return earlier.decode()
+            absences.append(("version", "==", key, False, 0))
+        conditions += absences
+        return None
+
+    async def _commit(self, pins: Pins, conditions: list[Compare], steps: list[Step]) -> bool:
+        """Run a transaction together with the pins, or after them if they are too many. Return False to try again."""
+        ids = pins.all()
+        pin_conditions, pin_steps = pins.transaction(ids, besides=steps)
+        if not ids or fits([*conditions, *pin_conditions], [*steps, *pin_steps]):
+            return await self._producer.add([*conditions, *pin_conditions], [*steps, *pin_steps])
+        # Until the job is stored, this key keeps the pins from being garbage.
+        hold = self._keys.child("", os.urandom(16).hex())
+        kv = self._context.kv
+        await kv.put(hold, " ".join(ids), ttl=_HOLD_TTL)
+        try:
+            for at in range(0, len(ids), STEPS_MAX):
+                await self._pin(pins, ids[at : at + STEPS_MAX])
+        except TaskError:
+            await kv.delete(hold)
+            raise
+        conditions = [*conditions, ("version", ">", hold, False, 0)]
+        if pins.all() == ids and await self._producer.add(conditions, [*steps, ("delete", hold, False)]):
+            return True
+        if not await kv.delete(hold):
+            raise UnavailableError("the job is not stored, because keeping its arguments has taken too long")
+        return False
+
+    async def _pin(self, pins: Pins, ids: list[str]) -> None:
+        """Keep the outcomes of some jobs. Those that end meanwhile make the transactions smaller."""
+        conditions, steps = pins.transaction(ids)
+        if len(ids) == 1 or fits(conditions, steps):
+            self._store.space.written += size_of_steps(steps)
+            if (await self._context.core.transaction(conditions, steps, [], self._context.timeout))[0]:
+                return
+            await self._read(pins, pins.live(ids))
+        live = pins.live(ids)
+        parts = (
+            [live, [id for id in ids if id not in live]]
+            if 0 < len(live) < len(ids)
+            else [ids[::2], ids[1::2]]
+        )
+        for part in filter(None, parts):
+            await self._pin(pins, part)
+
+    async def _read(self, pins: Pins, ids: list[str]) -> None:
+        for id in ids:
+            pins.note(id, await read_job(self._context, self._store, id, tells_running=False))

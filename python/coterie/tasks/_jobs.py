@@ -1,0 +1,162 @@
+"""`Job`, the handle of one call of a task."""
+
+from __future__ import annotations
+
+import functools
+from datetime import timedelta
+from typing import Any, Generic, TypeVar, cast
+
+from coterie._base.awaitables import in_thread
+from coterie._cluster.client.arguments import wait_timeout
+from coterie._cluster.client.contexts_sync import context_of
+from coterie.tasks import (
+    _framework as framework,
+    _loops as loops,
+    _requests_sync as requests,
+    _steering as steering,
+)
+from coterie.tasks._current import Run, current_run
+from coterie.tasks._records import JobInfo, info_of
+from coterie.tasks._running import Fail
+from coterie.tasks._states import JobStatus
+from coterie.tasks._store import JobStore
+from coterie.tasks._values import JobReference, is_in_queue
+
+R = TypeVar("R")
+
+
+class Job(JobReference, Generic[R]):
+    """One call of a task. Created by `Task.enqueue` and `Tasks.job`.
+
+    A job is a future. As an argument of another job, it is replaced by its result. A task that returns it ends as it does.
+
+    Attributes
+    ----------
+    id : str
+        Identifies the job for `Tasks.job`.
+
+    Examples
+    --------
+    >>> import coterie
+    >>> from coterie.tasks import Tasks
+    >>> with coterie.connect("memory:") as client:
+    ...     job = Tasks("numbers", client).task(abs).enqueue(-1)
+    ...     print(job.status(), job.cancel(), job.status())
+    waiting True canceled
+    """
+
+    def __init__(self, store: JobStore, id: str) -> None:
+        self.id = id
+        self._store = store
+
+    def status(self) -> JobStatus:
+        """Return "waiting", "running", "done", "failed" or "canceled".
+
+        It is "unknown" after `result_ttl`, or if the store had no room to record the job's end.
+        """
+        return self._store.read(self.id).status
+
+    def info(self) -> JobInfo:
+        """Return the job's task, arguments, status, tries, times, progress and last error."""
+        return info_of(self._store, self.id)
+
+    async def ainfo(self) -> JobInfo:
+        """Do as `info` does, without blocking the event loop."""
+        return await in_thread(self.info)
+
+    def result(self, timeout: float | timedelta | None = None) -> R:
+        """Wait until the job has ended, and return its result.
+
+        Raises
+        ------
+        TaskError
+            If the job has failed in all its tries, was canceled or is unknown, or if its result cannot be stored.
+        TimeoutError
+            If the job has not ended within `timeout` seconds.
+        Fail
+            In a job, if the workers could deadlock: for a job of its queue that it has enqueued or that has not ended, and
+            under `Tasks.drain` for any job that has not ended. The calling job then fails, even if it catches this.
+        """
+        limit = wait_timeout(timeout)
+        if self._store.waits_for_commit:
+            self._release()
+        if (run := self._endangered_run()) is not None and limit != 0:
+            self._refuse_to_wait(run)
+        context = context_of(self._store.client)
+        return cast("R", requests.wait_for_result(context, self._store, self.id, limit))
+
+    async def aresult(self, timeout: float | timedelta | None = None) -> R:  # noqa: ASYNC109 - as in `result`
+        """Do as `result` does, without blocking the event loop. Canceling the wait leaves the job as it is."""
+        limit = wait_timeout(timeout)
+        if self._store.waits_for_commit and framework.chooses_threads():
+            await framework.to_async(self._release)()
+        if (run := self._endangered_run()) is not None and limit != 0:
+            await in_thread(functools.partial(self._refuse_to_wait, run))
+        return cast("R", await loops.wait_for_result(self._store, self.id, limit))
+
+    def _release(self) -> None:
+        """End the holds of this thread's transaction, or it would wait for itself. The job may need the others."""
+        if (holds := framework.transaction_holds()) and holds.is_held(self.id):
+            holds.release_all()
+
+    def _endangered_run(self) -> Run | None:
+        """Return the calling try, if its wait could keep this job from running."""
+        run = current_run()
+        return run if run is not None and (run.is_drained or is_in_queue(self, run.store)) else None
+
+    def _refuse_to_wait(self, run: Run) -> None:
+        # For a child, the answer must not depend on whether a slot happened to be free.
+        is_child = self.id in run.children and is_in_queue(self, run.store)
+        if is_child or self.status() in ("waiting", "running"):
+            run.violation = Fail(
+                f"a job cannot wait for the job {self.id}, because the workers could deadlock: pass that job as an "
+                "argument, and return the new job, as in `return merge.enqueue(parts)`"
+            )
+            raise run.violation
+
+    def cancel(self, *, running: bool = False) -> bool:
+        """Cancel the job if it is waiting, and return whether it is canceled.
+
+        That also cancels the jobs that depend on it, and the job that it has returned. No handler runs for any of them.
+
+        With `running`, a running job is stopped as its time limit would stop it, and ends as canceled. Until its worker has
+        done so, which usually takes less than a second, its status is still "running". Under `Tasks.drain` and in a
+        simulated test, its function runs to its end. Workers of 0.10.0 cannot stop a job, so the call returns False.
+        """
+        return self._store.cancel(self.id, running)
+
+    async def acancel(self, *, running: bool = False) -> bool:
+        """Do as `cancel` does, without blocking the event loop."""
+        return await in_thread(functools.partial(self.cancel, running=running))
+
+    def retry(self) -> bool:
+        """Enqueue a failed job again, with the same id and all its tries. Return False if the job has not failed.
+
+        The jobs that have failed because they depend on it wait for it again. If it has itself returned a job that has
+        failed, that one is retried.
+        """
+        return steering.retry(self._store, self.id)
+
+    async def aretry(self) -> bool:
+        """Do as `retry` does, without blocking the event loop."""
+        return await in_thread(self.retry)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Job) and other.id == self.id and is_in_queue(other, self._store)
+
+    def __hash__(self) -> int:
+        return hash(self.id)
+
+    def __repr__(self) -> str:
+        return f"<Job {self.id} of {self._store!r}>"
+
+
+def new_jobs(store: JobStore, ids: list[str], *, has_rules: bool) -> list[Job[Any]]:
+    """Return the jobs that were enqueued just now."""
+    jobs: list[Job[Any]] = [Job(store, id) for id in ids]
+    for job in jobs if has_rules else ():
+        job._has_rules = True  # noqa: SLF001 - a class of this module
+    return jobs
+
+
+JobStore.job_type = Job
