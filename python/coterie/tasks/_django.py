@@ -34,10 +34,9 @@ from django.utils import timezone
 from django.utils.json import normalize_json
 from django.utils.module_loading import import_string
 
-from coterie._base import simulated
 from coterie._cluster.client.arguments import refused
-from coterie._cluster.connect.following import has_shared_client, shared_client, test_client
-from coterie._cluster.connect.interface_sync import Client, connect
+from coterie._cluster.connect.following import has_shared_client, shared_client
+from coterie._cluster.connect.interface_sync import Client
 from coterie._cluster.recipes.queues.backlog import Retries, checked_delay, described
 from coterie.exceptions import ConfigError
 from coterie.tasks import _django_holds as holds, _framework as framework
@@ -219,18 +218,11 @@ class _QueueStore(JobStore):
     queue_name: str
     enqueues_on_commit: bool
 
-    @property
-    def client(self) -> Client:
-        if not test_client and self.forward is None and framework.is_testing() and self._is_real_site():
-            return _memory_client(os.getpid())
-        return super().client
-
     def _is_real_site(self) -> bool:
         """Return whether the address is that of the settings module or the environment, and not one that a test gave."""
         module = sys.modules.get(os.environ.get("DJANGO_SETTINGS_MODULE", ""))
         urls = [each.get("OPTIONS", {}).get("url") for each in getattr(module, "TASKS", {}).values()]
-        is_in_memory = simulated.current.process is not None or (self.url or "").startswith("memory:")
-        return not is_in_memory and (not self.url or self.url in urls)
+        return super()._is_real_site() and (not self.url or self.url in urls)
 
     def _connect(self) -> Client:
         if worker_client and not self.url:
@@ -360,12 +352,6 @@ class _QueueStore(JobStore):
             ],
             worker_ids=[each.get("worker", "") for each in tries],
         )
-
-
-@functools.cache
-def _memory_client(_process: int) -> Client:
-    """Return the store of Django's tests. Each process has its own, because a fork cannot use that of its parent."""
-    return connect("memory:", timeout=60)
 
 
 def loaders_for(module: str, alias: str, queues: list[str]) -> dict[JobStore, Callable[[], JobStore]]:

@@ -19,6 +19,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
+import os
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from math import inf
@@ -41,7 +42,7 @@ from coterie._cluster.connect.following import (
     shared_client,
     test_client,
 )
-from coterie._cluster.connect.interface_sync import Client, WorkQueue
+from coterie._cluster.connect.interface_sync import Client, WorkQueue, connect
 from coterie._cluster.recipes.caches.results import DEFAULT_RESERVE, Budget, size_of
 from coterie._cluster.recipes.followers_sync import delete_each
 from coterie._cluster.recipes.queues.backlog import Layout, StoredItem, line_of, unchanged
@@ -52,7 +53,7 @@ from coterie._cluster.recipes.queues.tested import note_enqueued
 from coterie._cluster.recipes.queues.workers import open_with_profile
 from coterie._cluster.recipes.rates import Rate
 from coterie.exceptions import ConfigError, CoterieError, QuotaError, StoppedError
-from coterie.tasks import _requests_sync as requests, _steering as steering
+from coterie.tasks import _framework as framework, _requests_sync as requests, _steering as steering
 from coterie.tasks._enqueuing_sync import Enqueuer
 from coterie.tasks._new_jobs import NewJob
 from coterie.tasks._records import failure_of
@@ -194,6 +195,8 @@ class JobStore:
     reserved_share = DEFAULT_RESERVE
     #: The address of the store, if it has one instead of a client.
     url: str | None = None
+    #: Whether the program has given the store its client.
+    has_own_client = False
     #: Whether jobs wait for the commit of Django's transactions, and for how many seconds at most.
     waits_for_commit = False
     hold_timeout = 300.0
@@ -221,6 +224,7 @@ class JobStore:
     ) -> None:
         self._name = name
         self._client = client
+        self.has_own_client = client is not None
         self._settings = settings
         self._first_address = local_address(None)
         self._spaces = simulated.PerProcess(functools.partial(_Space, budget))
@@ -241,6 +245,8 @@ class JobStore:
             raise StoppedError("the worker's client cannot leave its process, so its jobs can only enqueue")
         if test_client:
             return test_client[-1]
+        if framework.is_testing() and self._is_real_site():
+            return _memory_client(os.getpid())
         if self._client is not None:
             return self._client
         if (process := simulated.current.process) is not None:
@@ -250,6 +256,11 @@ class JobStore:
             return client
         self._client = self._connect()
         return self._client
+
+    def _is_real_site(self) -> bool:
+        """Return whether the jobs of a test might reach the site's workers."""
+        is_in_memory = simulated.current.process is not None or (self.url or "").startswith("memory:")
+        return not (self.has_own_client or is_in_memory)
 
     def _connect(self) -> Client:
         if self.url is not None:
@@ -494,6 +505,12 @@ class JobStore:
 
     def __repr__(self) -> str:
         return f"Tasks({self._name!r})"
+
+
+@functools.cache
+def _memory_client(_process: int) -> Client:
+    """Return the store of Django's tests. Each process has its own, because a fork cannot use that of its parent."""
+    return connect("memory:", timeout=60)
 
 
 def handler_name(task: str) -> str:
