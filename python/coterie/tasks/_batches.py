@@ -189,6 +189,7 @@ class Batches:
         """Let the parent's next try enqueue a job again, because a rollback has canceled it."""
         if self._parent is not None and (record := job.record or self._foreign_records.get(job.id)):
             self._parent.store.write([("delete", record, False)])
+            self._parent.forget(record)
 
     def _recall(self, batch: list[NewJob]) -> dict[str, str]:
         """Return the jobs that an earlier try has enqueued in place of some of these."""

@@ -124,6 +124,13 @@ class Run:
             self._calls[digest] += 1
             return self.store.keys.child(self.name, f"{digest}.{self._calls[digest]}")
 
+    def forget(self, record: bytes) -> None:
+        """Undo the latest `record_for` of a call, so that a later try counts its calls as if this one had not been made."""
+        with _counting:
+            self._recorded -= 1
+            if self._calls is not None:
+                self._calls[record.decode().split(".")[-2]] -= 1
+
 
 current = contextvars.ContextVar[Run | None]("coterie.tasks.current_job", default=None)
 
