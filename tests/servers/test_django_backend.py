@@ -16,7 +16,8 @@ SITE = Path(__file__).with_name("django_backend")
 
 
 @pytest.mark.ci
-def test_the_backend_follows_the_reference_of_django() -> None:
+@pytest.mark.parametrize("cases", ["backend_cases.py", "commit_cases.py"])
+def test_the_cases_pass_under_pytest_django(cases: str) -> None:
     command = [
         sys.executable,
         "-m",
@@ -25,7 +26,7 @@ def test_the_backend_follows_the_reference_of_django() -> None:
         "--tb=short",
         "-p",
         "no:cacheprovider",
-        "backend_cases.py",
+        cases,
     ]
     done = subprocess.run(command, cwd=SITE, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -1,4 +1,4 @@
-"""`coterie workers` lists the workers of a module with their running jobs."""
+"""`coterie workers` lists the workers of some modules with their running jobs."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from coterie._cluster.client.holders import Label
 from coterie._cluster.recipes.queues.backlog import task_of
 from coterie._cluster.recipes.queues.survey import QueueSurvey, TaskCounts, oldest_due_age
 from coterie.tasks._counts import describe_waiting, paused_tasks
+from coterie.tasks._states import is_running
 from coterie.tasks._store import JobStore
 
 _HELP = """
@@ -63,6 +64,7 @@ def _read_queue(store: JobStore) -> _Row:
         jobs = [
             {"id": store.public_id(item.name.decode()), "task": task_of(item.value), "try": item.tries}
             for item in items[id]
+            if is_running(item)
         ]
         process = dict.fromkeys(Label._fields) if label is None else label._asdict()
         workers.append({"id": id, **process, "jobs": jobs})

@@ -14,7 +14,6 @@ from datetime import UTC, datetime, timedelta
 from importlib import import_module
 from typing import Any
 
-import django
 from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.core import checks
@@ -355,7 +354,7 @@ class _QueueStore(JobStore):
 
 
 def loaders_for(module: str, alias: str, queues: list[str]) -> dict[JobStore, Callable[[], JobStore]]:
-    """Set Django up, and return the stores of a backend's queues, each with a function that loads it in a new process."""
+    """Return the stores of a backend's queues, each with a function that finds it in a process that has set Django up."""
     backend = _backend(module, alias)
     if backend.queues and (others := set(queues) - backend.queues):
         raise ConfigError(f"the QUEUES of TASKS[{alias!r}] lack {', '.join(sorted(others))}")
@@ -368,12 +367,6 @@ def _load(module: str, alias: str, queue: str) -> JobStore:
 
 
 def _backend(module: str, alias: str) -> DjangoBackend:
-    if settings.configured and module != settings.SETTINGS_MODULE:
-        raise ConfigError(
-            f"Django uses the settings {settings.SETTINGS_MODULE}: name those, or unset DJANGO_SETTINGS_MODULE"
-        )
-    os.environ["DJANGO_SETTINGS_MODULE"] = module
-    django.setup()
     if alias not in settings.TASKS or not isinstance(backend := task_backends[alias], DjangoBackend):
         raise ConfigError(f'set TASKS[{alias!r}] in {module} to {{"BACKEND": "coterie.tasks.DjangoBackend"}}')
     for error in backend.check():

@@ -13,51 +13,72 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from dataclasses import dataclass
+from typing import Any
 
 from django.core.signals import request_finished
 from django.db import connections
 
 from coterie._base import simulated
-from coterie._cluster.recipes.queues.backlog import StoredItem
-from coterie.exceptions import CoterieError
+from coterie._cluster.recipes.queues.backlog import StoredItem, rules_of, task_of
+from coterie.exceptions import CoterieError, TaskError
+from coterie.tasks._events import escape_line
 from coterie.tasks._new_jobs import NewJob
 from coterie.tasks._store import JobStore
 
 _log = logging.getLogger("coterie.tasks")
 
 
-class _Held(NamedTuple):
-    """A job that was enqueued in a transaction."""
+@dataclass(eq=False)
+class _Held:
+    """Jobs that were enqueued together in a transaction."""
 
     store: JobStore
-    name: str
-    #: Gives the job the time that it would have without a hold.
+    #: The jobs that a rollback cancels, by their names.
+    jobs: dict[str, NewJob]
+    #: Gives the jobs the times that they would have without a hold.
     release: Callable[[], object]
-    #: Called when a rollback has canceled it.
-    on_cancel: Callable[[], object] = lambda: None
+    #: Called with each job that a rollback has canceled.
+    on_cancel: Callable[[NewJob], None] = lambda _: None
 
     @property
-    def id(self) -> str:
-        return self.store.public_id(self.name)
+    def ids(self) -> list[str]:
+        return [*map(self.store.public_id, self.jobs)]
+
+    def cancel(self) -> None:
+        """Cancel the jobs. After an error, a further call goes on with those that are left."""
+        for name, job in [*self.jobs.items()]:
+            if self.store.cancel(name):
+                self.on_cancel(job)
+                _log.warning(
+                    "%s %s is canceled, because its transaction was rolled back",
+                    escape_line(task_of(job.item.value)),
+                    self.store.public_id(name),
+                )
+            del self.jobs[name]
 
 
 class _Holds:
     """The jobs that one thread has enqueued in its transactions."""
 
     def __init__(self) -> None:
-        #: The held jobs, by their public ids.
+        #: The held jobs by their public ids, oldest first.
         self.jobs: dict[str, _Held] = {}
         #: The jobs that were rolled back, and are not yet canceled.
         self.rolled_back: list[_Held] = []
 
-    def note_dropped(self, commit: _Commit, job: _Held) -> None:
-        """Cancel a job whose callback Django has dropped, unless that has happened after the commit."""
+    def remove(self, held: _Held) -> None:
+        """Note that some jobs are no longer held."""
+        for id in held.ids:
+            self.jobs.pop(id, None)
+
+    def note_dropped(self, commit: _Commit, held: _Held) -> None:
+        """Cancel jobs whose callback Django has dropped, unless that has happened after the commit."""
         # A forked child drops the callbacks of its parent when it closes the inherited connections.
         if commit.has_happened or commit.process != os.getpid():
             return
-        self.jobs.pop(job.id, None)
-        self.rolled_back.append(job)
+        self.remove(held)
+        self.rolled_back.append(held)
         # In an outage, only the first job waits for the cluster. A simulated fault must not strike in a finalizer.
         if len(self.rolled_back) == 1 and not commit.is_simulated:
             self.cancel_rolled_back()
@@ -66,11 +87,8 @@ class _Holds:
         """Cancel the jobs that were rolled back. After an error, they are left for the next call."""
         try:
             while self.rolled_back:
-                job = self.rolled_back[-1]
-                if job.store.cancel(job.name):
-                    job.on_cancel()
-                    _log.warning("the job %s is canceled, because its transaction was rolled back", job.id)
-                self.rolled_back.pop()
+                (held := self.rolled_back[-1]).cancel()
+                self.rolled_back.remove(held)
         except CoterieError as error:
             _log.warning(
                 "jobs of a rollback cannot be canceled now, and may run after hold_timeout: %s", error
@@ -116,31 +134,55 @@ def add(store: JobStore, item: StoredItem) -> None:
     databases = _committing_databases() if store.hold_timeout else []
     until = time.time() + store.hold_timeout
     is_held = bool(databases) and item.due < until
-    store.enqueue([NewJob(item._replace(due=until) if is_held else item)])
+    store.enqueue([job := NewJob(item._replace(due=until) if is_held else item)])
     release = functools.partial(store.rewrite_new, item) if is_held else lambda: None
-    _tie(databases, [_Held(store, item.name.decode(), release)])
+    _tie(databases, _Held(store, {job.id: job}, release))
 
 
 def enqueue(store: JobStore, jobs: list[NewJob], on_cancel: Callable[[NewJob], None]) -> list[str]:
     """Do as `add` does for the jobs of a `Tasks` object, and return their ids. Keys count only from the commit on."""
     if not (databases := _committing_databases()):
         return store.enqueue(jobs)
+    _thread.holds.cancel_rolled_back()  # first, or the parent's record could name a job that is about to be canceled
     until = time.time() + store.hold_timeout
     marked = [job.with_rules(store.keys, held=True)._replace(group="", unique_for=None) for job in jobs]
     ids = store.enqueue(
         [job._replace(item=job.item._replace(due=max(job.item.due, until))) for job in marked]
     )
-    held = []
-    for id, job in zip(ids, jobs, strict=True):
-        if id == job.id:  # otherwise, an earlier try has enqueued it
-            free = job.with_rules(store.keys, writes=2)
-            release = functools.partial(store.enqueue, [free._replace(record=b"", replaces=free.item.key)])
-            held.append(_Held(store, id, release, functools.partial(on_cancel, job)))
-    _tie(databases, held)
+    # An earlier try of the parent may have enqueued some. If it died in its transaction, this one takes them over.
+    ended = _no_longer_held(store, [id for id, job in zip(ids, jobs, strict=True) if id != job.id])
+    held = {id: job for id, job in zip(ids, jobs, strict=True) if id not in ended}
+    _tie(databases, _Held(store, held, functools.partial(_release, store, held), on_cancel))
     return ids
 
 
-def _tie(databases: list[Any], jobs: list[_Held]) -> None:
+def _no_longer_held(store: JobStore, names: list[str]) -> set[str]:
+    records = store.read_values([_key_of(store, name) for name in names]) if names else []
+    values = [(record or b"").partition(b"\n")[2] for record in records]
+    return {name for name, value in zip(names, values, strict=True) if "held" not in rules_of(value)}
+
+
+def _key_of(store: JobStore, name: str) -> bytes:
+    return store.keys.item_prefixes[1] + name.encode()
+
+
+def _release(store: JobStore, jobs: dict[str, NewJob]) -> None:
+    """Enqueue held jobs in their own places. Remove from `jobs` those that others absorb."""
+    free = []
+    for name, job in jobs.items():
+        item = job.with_rules(store.keys, writes=2).item._replace(key=_key_of(store, name))
+        free.append(job._replace(item=item, record=b"", replaces=item.key))
+    try:
+        ids = store.enqueue(free)
+    except TaskError:
+        # An argument was absorbed by a job whose result is gone. A worker fails the jobs that need it.
+        ids = store.enqueue([job._replace(arguments={}) for job in free])
+    for job, id in zip(free, ids, strict=True):
+        if id != job.id:  # its id now stands for a job that no rollback of ours may cancel
+            del jobs[job.id]
+
+
+def _tie(databases: list[Any], held: _Held) -> None:
     """Release some jobs after the commit of all these databases, and cancel them after a rollback of any."""
     holds = _thread.holds
     for database in databases:
@@ -148,9 +190,8 @@ def _tie(databases: list[Any], jobs: list[_Held]) -> None:
         if not (callbacks and isinstance(callbacks[0][1], _Commit)):
             callbacks.insert(0, (set(), _Commit(), False))
         callbacks.append((_EarlierSavepoints(database), marker := lambda: None, False))
-        for job in jobs:
-            holds.jobs[job.id] = job
-            weakref.finalize(marker, holds.note_dropped, callbacks[0][1], job).atexit = False
+        holds.jobs |= dict.fromkeys(held.ids, held)
+        weakref.finalize(marker, holds.note_dropped, callbacks[0][1], held).atexit = False
     holds.cancel_rolled_back()
 
 
@@ -160,8 +201,9 @@ def is_held(job: str) -> bool:
 
 
 def release(job: str) -> None:
-    """Release a job, if this thread holds it."""
-    if (held := _thread.holds.jobs.pop(job, None)) is not None:
+    """Release a job and those that were enqueued with it, if this thread holds them."""
+    if (held := _thread.holds.jobs.get(job)) is not None:
+        _thread.holds.remove(held)
         held.release()
 
 
@@ -184,11 +226,12 @@ def _end_holds(**_: object) -> None:
     holds = _thread.holds
     if not (holds.jobs or holds.rolled_back) or _committing_databases():
         return
+    count = len(holds.jobs)
     try:
         release_all()
     except CoterieError as error:
         # The data is committed and the jobs are stored, so the request must not fail.
-        _log.warning("%d jobs wait until their hold_timeout is over: %s", len(holds.jobs) + 1, error)
+        _log.warning("up to %d jobs wait until their hold_timeout is over: %s", count, error)
         holds.jobs.clear()
 
 

@@ -5,11 +5,13 @@ from __future__ import annotations
 import contextlib
 import os
 import traceback
+from collections.abc import Callable
 from dataclasses import dataclass
 from importlib import import_module
 from importlib.util import find_spec
 from types import FrameType, ModuleType
 
+from coterie.exceptions import ConfigError
 from coterie.tasks._store import JobStore
 
 
@@ -30,6 +32,23 @@ class TasksLocation:
         return stores_in(imported(self.module))[self.name]
 
 
+@dataclass
+class Program:
+    """The modules that a command names. Calling it imports them all, because each may register tasks, and returns a store."""
+
+    #: Django's settings module, if it is among them.
+    settings: str | None
+    modules: list[str]
+    load_store: Callable[[], JobStore]
+
+    def __call__(self) -> JobStore:
+        if self.settings is not None:
+            set_up_django(self.settings)
+        for module in self.modules:
+            imported(module)
+        return self.load_store()
+
+
 def stores_in(module: ModuleType) -> dict[str, JobStore]:
     """Return the stores of a module's `Tasks` objects by their names."""
     # `isinstance` would wake lazy objects, such as Django's settings.
@@ -43,6 +62,21 @@ def running_module(frame: FrameType) -> tuple[str, int]:
         (each, line) for each, line in traceback.walk_stack(frame) if each.f_code.co_name == "<module>"
     )
     return next(((str(each.f_globals.get("__name__")), line) for each, line in modules), ("", 0))
+
+
+def set_up_django(module: str) -> None:
+    """Set Django up with a settings module, unless it is ready."""
+    import django
+    from django.apps import apps
+    from django.conf import settings
+
+    if settings.configured and module != settings.SETTINGS_MODULE:
+        raise ConfigError(
+            f"Django uses the settings {settings.SETTINGS_MODULE}: name those, or unset DJANGO_SETTINGS_MODULE"
+        )
+    os.environ["DJANGO_SETTINGS_MODULE"] = module
+    if not apps.ready:
+        django.setup()
 
 
 def imported(path: str) -> ModuleType:

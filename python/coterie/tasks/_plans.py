@@ -18,7 +18,7 @@ from types import FunctionType, ModuleType
 from typing import Any
 
 from coterie._base.system import refuse_on_windows, trees
-from coterie._cluster.client.connections import origin_of
+from coterie._cluster.client.connections import connection_of, origin_of
 from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.connect.interface_sync import Client
 from coterie._pool import forks
@@ -53,7 +53,8 @@ class Plan:
     #: The module whose import creates the store, and those that define its tasks and hooks.
     origin: str = ""
     modules: list[str] = field(default_factory=list)
-    client: Client | None = None
+    #: The client of the `Tasks` objects that have no address.
+    default_client: Client | None = None
     arguments: list[str] = field(default_factory=list)
     #: The script, if the process imports it.
     location: script.Location | None = None
@@ -70,7 +71,8 @@ class Plan:
 
     def load(self) -> JobStore:
         """Return the store, in a new interpreter."""
-        worker_client[:] = [self.client] if self.client else []  # first, because the module may use it
+        # First, because the module may use it.
+        worker_client[:] = [self.default_client] if self.default_client else []
         sys.argv = self.arguments
         self._receiver = Receiver(self.settings, _REMEDY, self.expected) if self.settings else None
         with self._receiver.importing() if self._receiver else contextlib.nullcontext():
@@ -192,8 +194,16 @@ def _is_portable(client: Client) -> bool:
     return origin_of(context_of(client).core) is not None
 
 
+def _default_client(store: JobStore) -> Client | None:
+    """Return the client that `Tasks` objects without an address have in the worker, if it is known and portable."""
+    if worker_client:
+        return worker_client[0] if origin_of(connection_of(worker_client[0])) else None
+    has_address = store.has_own_client or store.url is not None
+    return None if has_address or not _is_portable(store.client) else store.client
+
+
 def _with_surroundings(plan: Plan, store: JobStore, *, has_script: bool) -> Plan:
-    plan.client = None if plan.forwards else store.client
+    plan.default_client = _default_client(store)
     plan.log_level = logging.root.level if logging.root.handlers else None
     plan.arguments = sys.argv
     plan.location = script.locate_script() if has_script else None
@@ -269,7 +279,7 @@ def _dumps(thing: object, store: JobStore, location: _modules.TasksLocation | No
 
     def override(obj: Any) -> object:
         if obj is store:
-            state = vars(store) | {"_client": None}  # the plan carries the client
+            state = vars(store) | {"_client": store.client if _is_portable(store.client) else None}
             return (_loaded_store, ()) if location else (object.__new__, (JobStore,), state)
         if id(obj) in in_script:
             return _global, ("__main__", in_script[id(obj)])

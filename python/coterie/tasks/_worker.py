@@ -97,6 +97,38 @@ class _Source:
             )
 
 
+class _Burst:
+    """Ends a burst over several queues when none has a job that can start. A job may enqueue into another queue."""
+
+    def __init__(self, sources: list[_Source]) -> None:
+        self._count = len(sources)
+        self._changed = threading.Condition()
+        #: Goes up whenever a queue has run out of jobs. A look that began earlier may have missed what they enqueued.
+        self.round = 0
+        # The queues that have run a job since they last ran out, and the round in which each waiting one has found none.
+        self._active: set[_Source] = set()
+        self._idle: dict[_Source, int] = {}
+        self._is_over = False
+        for source in sources:
+            source.settler.listeners.append(functools.partial(self._note_try, source))
+
+    def _note_try(self, source: _Source, _end: object) -> None:
+        self._active.add(source)
+
+    def await_jobs(self, source: _Source, began: int) -> bool:
+        """Note that a queue has neither run nor found a job since a round. Return whether it should look again."""
+        with self._changed:
+            if source in self._active:
+                self._active.remove(source)
+                self.round += 1
+            self._idle[source] = began
+            self._is_over |= [*self._idle.values()] == [self.round] * self._count
+            self._changed.notify_all()
+            self._changed.wait_for(lambda: self._is_over or self.round != began, INTERVAL)
+            del self._idle[source]
+            return not self._is_over
+
+
 def log_store(store: JobStore) -> None:
     """Log where a worker looks for jobs. Call this first, because a worker on the wrong store looks healthy."""
     _log.info("taking the jobs of %r from %r", store, store.client)
@@ -129,6 +161,7 @@ class Worker:
         # A simulated process runs its jobs in the thread that takes them, and needs no dispatcher.
         dispatched = self._sources if new_process is JobProcess else []
         self._dispatchers = {source: self._new_dispatcher(source) for source in dispatched}
+        self._burst = _Burst(self._sources) if options.burst and len(self._sources) > 1 else None
         # The lock keeps processes from starting after an abort.
         self._lock = threading.Lock()
         self._processes: set[_Process] = set()
@@ -327,10 +360,13 @@ class Worker:
 
     def _run_step(self, source: _Source, step: Callable[[], object]) -> bool:
         """Call a function that uses the queue, and return whether more jobs may follow."""
+        began = self._burst.round if self._burst else 0
         try:
             step()
         except Empty:
-            return False
+            if self._burst is None or self._stopping.is_set():
+                return False
+            return self._burst.await_jobs(source, began)
         except ClusterReplacedError:
             if self._stopping.is_set():
                 return False

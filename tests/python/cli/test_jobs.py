@@ -1,13 +1,14 @@
 """`coterie jobs` lists, retries and discards jobs."""
 
 import json
+import re
 import sys
 
 import pytest
 
 import coterie
 from coterie.__main__ import main
-from coterie.tasks import Tasks
+from coterie.tasks import Fail, Tasks, current_job
 from coterie.tasks._store import worker_client
 
 
@@ -35,6 +36,10 @@ def jobs(capsys):
         return "".join(capsys.readouterr())
 
     return run
+
+
+def timeless(text):
+    return re.sub(r"20\d\d-\d\d-\d\dT[\d:]{8}\+00:00", "TIME", text)
 
 
 def test_failed_jobs_are_listed_retried_and_discarded_by_task(tasks, jobs):
@@ -66,7 +71,9 @@ def test_waiting_and_running_jobs_are_listed_and_waiting_ones_discarded(tasks, j
     later = sell.options(delay=600).enqueue()
     with tasks.queue.get(timeout=0):
         urgent = tasks.task(abs, priority=-1).enqueue(1)
-        assert jobs("--status", "running") == f"{running.id} sell(cake='\\\\x1b') runs in try 1\n"
+        assert timeless(jobs("--status", "running")).startswith(
+            f"{running.id} sell(cake='\\\\x1b') runs in try 1"
+        )
         first, second = jobs("--status", "waiting").splitlines()
         assert first == f"{urgent.id} abs(1) waits for try 1"
         assert second.startswith(f"{later.id} sell() waits for try 1, due 20")
@@ -74,12 +81,100 @@ def test_waiting_and_running_jobs_are_listed_and_waiting_ones_discarded(tasks, j
         assert [job.status() for job in (running, later, urgent)] == ["running", "canceled", "waiting"]
 
 
+def test_a_waiting_job_names_the_jobs_that_it_still_waits_for(tasks, jobs):
+    knead, join = tasks.task(abs, name="knead"), tasks.task(len, name="join")
+    ended = knead.enqueue(0)
+    tasks.drain()
+    parts = knead.enqueue_many(zip(range(300)))
+    whole = join.enqueue([ended, *parts])
+    last = join.enqueue([whole])
+    options = "--status", "waiting", "--task", "join"
+    first, second = jobs(*options).splitlines()
+    assert first.endswith(
+        f"waits for try 1, after the jobs {', '.join(it.id for it in parts[:3])} and 297 more"
+    )
+    assert second.endswith(f") waits for try 1, after the job {whole.id}")
+    row, _ = json.loads(jobs(*options, "--json"))
+    assert (row["waits_for"], row["waits_for_jobs"]) == ("jobs", [part.id for part in parts])
+    assert (row["depends_on"][0], row["args"][0][0]) == (ended.id, {"~job": ended.id})
+    assert jobs("--status", "waiting", "--discard", whole.id, last.id) == "discarded 2 jobs\n"
+
+
+def test_a_job_that_has_returned_another_names_it_and_a_retried_one_its_last_error(tasks, jobs):
+    knead = tasks.task(abs, name="knead")
+    knead.pause()
+    parent = tasks.task(lambda: knead.enqueue(1), name="order").enqueue()
+
+    @tasks.task(tries=2)
+    def heat():
+        heat.pause()
+        raise OSError("the oven is cold")
+
+    retried = heat.enqueue()
+    tasks.drain()
+    [child] = tasks.jobs(task="knead")
+    assert jobs("--status", "waiting", "--task", "order") == (
+        f"{parent.id} order() has returned the job {child.id}, and waits for it\n"
+    )
+    assert jobs("--status", "waiting", "--task", "heat") == (
+        f"{retried.id} heat() waits for try 2, paused\n    last error: OSError: the oven is cold\n"
+    )
+
+
+def test_a_running_job_has_its_start_its_progress_and_its_line(tasks, jobs):
+    @tasks.task
+    def count():
+        current_job().report({"rows": 40})
+        return jobs("--status", "running"), jobs("--status", "running", "--json")
+
+    job = count.options(line="oven").enqueue()
+    tasks.drain()
+    text, rows = job.result(0)
+    assert timeless(text) == f"{job.id} count() runs in try 1 since TIME, progress {{'rows': 40}}\n"
+    [row] = json.loads(rows)
+    assert (row["progress"], row["line"], row["due"], row["tries"]) == ({"rows": 40}, "oven", None, 1)
+
+
+def test_a_failure_has_its_times_and_is_retried_together_with_its_dependents(tasks, jobs):
+    @tasks.task
+    def charge():
+        raise Fail("declined")
+
+    dependent = tasks.task(abs).enqueue(cause := charge.enqueue())
+    tasks.drain()
+    assert timeless(jobs("--task", "charge")).startswith(
+        f"{cause.id} charge() has failed in try 1 at TIME, enqueued at TIME\n    Traceback"
+    )
+    assert (
+        f"has failed without a try at TIME, enqueued at TIME\n    it depends on the job {cause.id}"
+        in timeless(jobs("--task", "abs"))
+    )
+    [row] = json.loads(timeless(jobs("--task", "charge", "--json")))
+    assert (row["enqueued_at"], row["failed_at"], row["reason"]) == ("TIME", "TIME", "Fail: declined")
+    assert jobs("--retry", cause.id, dependent.id) == "retried 2 jobs\n"
+
+
+def test_ended_jobs_are_listed(tasks, jobs):
+    knead = tasks.task(len, name="knead")
+    done, large, canceled = knead.enqueue("a"), knead.enqueue("b" * 70_000), knead.enqueue("c")
+    canceled.cancel()
+    tasks.drain()
+    assert timeless(jobs("--status", "done")).splitlines() == [
+        f"{done.id} knead('a') is done at TIME, enqueued at TIME",
+        f"{large.id} knead(...) is done at TIME, enqueued at TIME",
+    ]
+    assert (
+        timeless(jobs("--status", "canceled"))
+        == f"{canceled.id} knead('c') was canceled at TIME, enqueued at TIME\n"
+    )
+
+
 @pytest.mark.parametrize(
     ("words", "message"),
     [
         ("--discard", "need ids or --task"),
         ("--status waiting --retry 1", "only failed jobs"),
-        ("--status running --discard 1", "cannot be discarded"),
+        ("--status done --discard 1", "cannot be discarded"),
     ],
 )
 def test_an_action_that_would_surprise_is_refused(capsys, words, message):

@@ -58,3 +58,15 @@ def test_a_worker_is_listed_with_its_job_until_it_stops(shop, monkeypatch, capsy
     waiting.result(timeout=TIMEOUT)
     process.terminate()
     eventually(lambda: workers() == "shop: 0 workers; no job is due\n")
+
+
+def test_a_job_that_waits_for_jobs_is_not_due(shop, capsys):
+    part = shop.tasks.task(abs).options(delay=600).enqueue(1)
+    shop.tasks.task(len).enqueue([part])
+    assert main(["workers", "--queue", "shop", "--url", shop.member.url]) == 0
+    worker_client.clear()
+    assert capsys.readouterr().out.splitlines() == [
+        "shop: 0 workers; no job is due",
+        "  abs: 1 waiting (1 delayed), 0 running, 0 failed",
+        "  len: 1 waiting (1 waiting for other jobs), 0 running, 0 failed",
+    ]

@@ -349,7 +349,7 @@ def test_a_task_enqueues_through_the_client_of_the_command(
         ("C:/shop/jobs.py" if IS_WINDOWS else "/shop/jobs.py", "not the name of a module"),
         ("missing", "there is no module"),
         ("json", "has no coterie.tasks.Tasks"),
-        ("two", "choose two:a or two:b"),
+        ("two --url memory:", "choose one queue with MODULE:NAME"),
         ("two:b --timeout 3", "has its own client"),
     ],
 )

@@ -335,7 +335,7 @@ def test_a_commit_does_not_revive_a_job_that_has_run_or_fail_in_an_outage(coteri
     with transaction.atomic():
         echo.enqueue()
         coterie_tasks.close()
-    assert "1 jobs wait until their hold_timeout is over" in caplog.text
+    assert "up to 1 jobs wait until their hold_timeout is over" in caplog.text
 
 
 @pytest.mark.django_db

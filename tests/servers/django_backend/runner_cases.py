@@ -1,5 +1,6 @@
 """A site's own tests. `test_django_backend.py` runs them with `manage.py test`, beside a real cluster."""
 
+import os
 from datetime import timedelta
 
 from django.tasks import default_task_backend, task
@@ -9,6 +10,7 @@ from django.utils import timezone
 from coterie.tasks import Tasks
 
 tasks = Tasks("classic")
+addressed = Tasks("addressed", os.environ["COTERIE_URL"], wait_for_commit=True)
 calls = []
 
 
@@ -43,6 +45,8 @@ class Draining(SimpleTestCase):
 
     def test_a_job_that_no_test_drains_stays_in_memory(self):
         remind.using(backend="patient").enqueue("left behind")
+        greet.enqueue("left behind")
+        addressed.task(abs).enqueue(1)
 
     def test_a_drain_runs_the_failures_that_a_test_retries(self):
         results = [0, 1]
