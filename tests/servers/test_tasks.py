@@ -7,6 +7,7 @@ import pytest
 import coterie
 from coterie.tasks import Tasks
 from support.programs import read_program
+from support.tasks.graphs import check_random_graph, keys_left
 from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
 
 
@@ -54,3 +55,20 @@ def test_sentry_gets_each_failure_once(shop, reporter, monkeypatch):
     shop.enqueue("divide")
     shop.burst()
     assert shop.read() == f"ZeroDivisionError divide {'hook' if reporter == 'hook' else 'divide'}\n"
+
+
+@pytest.mark.ci
+def test_jobs_depend_on_jobs(client):
+    check_random_graph(Tasks("graph", client), 1, 30)
+
+
+def test_workers_run_a_join_and_a_loop(client):
+    tasks = Tasks("join", client)
+    part = tasks.task(abs)
+    count = tasks.task(
+        lambda left, parts: count.enqueue(left - 1, parts) if left else sum(parts), name="count"
+    )
+    job = tasks.task(lambda: count.enqueue(20, part.enqueue_many(zip(range(300)))), name="report").enqueue()
+    tasks.work(concurrency=8, processes=1, burst=True, fork=True)
+    assert job.result(timeout=0) == sum(range(300))
+    assert keys_left(tasks) == []

@@ -107,7 +107,10 @@ impl WorkScheduler {
         loop {
             let open = candidates.iter_mut().filter(|candidate| candidate.obstacle(&rooms).is_none());
             let firsts = open.filter_map(|candidate| Some((*candidate.ready.peek()?, candidate)));
-            let Some(((_, _, path), candidate)) = firsts.min_by_key(|(place, _)| *place) else { break };
+            let Some(((_, _, path), candidate)) = firsts.min_by_key(|(place, it)| (!it.has_chores, *place))
+            else {
+                break;
+            };
             if (choice.items.len() + choice.exhausted.len()) as u64 >= request.count || bytes >= bytes_max {
                 return choice;
             }

@@ -5,7 +5,8 @@
 //! priority and then by age. Nothing of that is written into an item, so no item has to be woken up.
 //!
 //! A *chore* is a job that a worker takes without calling its function: to fail it because an argument has failed, to
-//! cancel it, or to end it as the job that it has returned has ended. No pause, limit or line holds a chore back.
+//! cancel it, or to end it as the job that it has returned has ended. Chores come first, and no pause, limit or line holds
+//! them back.
 //!
 //! The state is the queue's keys, which `keys.rs` describes. A [`WorkScheduler`] is an index of them. It is part of no
 //! snapshot, so its results must depend only on the keys and on the arguments, and never on earlier calls. Members keep
