@@ -12,6 +12,7 @@ import subprocess
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import httpx
@@ -19,6 +20,7 @@ import pytest
 from database_servers import Postgres
 
 import coterie
+from coterie.tasks import Tasks
 from support.ports import free_ports
 from support.waiting import TIMEOUT, eventually
 
@@ -68,7 +70,9 @@ class Site:
     def serve(self, release, *words):
         """Start a web server, and return its client."""
         port = free_ports(1)[0]
-        self.start(release, *(word.format(port) for word in words))
+        server = self.start(release, *(word.format(port) for word in words))
+        self.stack.callback(server.wait, TIMEOUT)
+        self.stack.callback(server.terminate)  # gunicorn's workers would outlive a kill
 
         def accepts():
             with socket.socket() as probe:
@@ -104,48 +108,106 @@ def test_the_tests_of_an_example_pass_without_a_worker(site, example):
     assert site.member.status().keys == 0
 
 
+class Shop:
+    """The Django site under gunicorn."""
+
+    WORKER = "coterie", "worker", "shop.settings", "shop.jobs", "--concurrency", "2"
+
+    def __init__(self, site, release):
+        self.site = site
+        site.environment |= {"PYTHONUNBUFFERED": "1", "XDG_RUNTIME_DIR": str(site.directory)}
+        site.succeeds(site.start(release, "manage", "migrate", "--run-syncdb"))
+        self.web = site.serve(release, "gunicorn", "shop.wsgi", "--workers=2", "--bind=127.0.0.1:{}")
+
+    def order(self, email="customer@example.com"):
+        return (
+            self.web.post("/orders", data={"email": email, "cents": 250}).raise_for_status().json()["order"]
+        )
+
+    def pay(self, order, card="valid"):
+        return self.web.post(f"/orders/{order}/pay", data={"card": card}).raise_for_status().json()["job"]
+
+    def outcome(self, job):
+        def status():
+            return self.web.get(f"/jobs/{job}").json()["status"]
+
+        eventually(lambda: status() not in ("waiting", "running"))
+        return status()
+
+    def count_mails(self, subject):
+        return (self.site.directory / "log").read_text().count(f"Subject: {subject}")
+
+
+@needs_django
+@pytest.mark.ci
+def test_one_worker_runs_the_pipeline_the_report_and_the_task_of_django(site):
+    release = site.release("django_jobs", "shop")
+    shop = Shop(site, release)
+    site.start(release, *shop.WORKER)
+    orders = [shop.order(f"{name}@example.com") for name in "abac"]
+    with ThreadPoolExecutor(4) as threads:
+        jobs = [*threads.map(shop.pay, sorted(orders[:3] * 3))]
+    assert {*map(shop.outcome, jobs), shop.outcome(shop.pay(orders[0]))} == {"done"}
+    assert shop.outcome(shop.pay(orders[3], "expired")) == "failed"
+    site.finish("django.default.default")
+    tasks = Tasks("shop", site.member)
+    eventually(lambda: not tasks.queue.qsize())
+    assert [*map(shop.count_mails, ["Your order", "Your invoice", "Your payment has failed"])] == [4, 3, 1]
+    assert [job.tries for job in tasks.jobs(task="charge")] == [1] * 4
+    assert site.column("SELECT id FROM shop_order WHERE is_declined") == orders[3:]
+
+    # A release whose night comes each minute, and so at once.
+    with site.postgres.connect() as connection:
+        connection.execute("UPDATE shop_invoice SET day = day - 1")
+    site.start(
+        site.release("django_jobs", "night", "shop/jobs.py", ("30 2 * * *", "* * * * *")), *shop.WORKER
+    )
+    eventually(lambda: tasks.jobs(task="nightly", status="done"))
+    assert "2 customers paid 750 cents." in (site.directory / "log").read_text()
+
+
 @needs_django
 def test_the_django_site_finishes_each_job(site):
     old = site.release("django_jobs", "old")
-    # The new release renames a task, which the old worker does not know. Its models query when they are imported.
-    query = "from shop.models import Order\n\nOrder.objects.count()\n"
-    changes = ("Thank you", "Thanks"), ("from shop.models import Order\n", query), ("pack(", "ship(")
-    new = site.release("django_jobs", "new", "shop/tasks.py", *changes, ("pack.enqueue", "ship.enqueue"))
-    with (new / "shop/tasks.py").open("a") as source:
-        source.write("\npack = ship\n")
-    site.succeeds(site.start(old, "manage", "migrate", "--run-syncdb"))
-    web = site.serve(old, "manage", "runserver", "--noreload", "127.0.0.1:{}")
-    emails = []
+    # The new release renames a task, which the old worker does not know. Its module queries when it is imported.
+    changes = ("\n# These tries", "\nOrder.objects.count()\n# These tries"), ("def email(", "def mail(")
+    new = site.release("django_jobs", "new", "shop/jobs.py", *changes, ("email.enqueue", "mail.enqueue"))
+    with (new / "shop/jobs.py").open("a") as source:
+        source.write("\ntasks.task(mail.__wrapped__, name='email')\n")
+    shop = Shop(site, old)
+    orders = []
 
     def order(count):
         for _ in range(count):
-            emails.append(f"{len(emails)}@example.com")
-            web.post(
-                "/orders", data={"email": emails[-1]}, headers={"Connection": "close"}
-            ).raise_for_status()
+            orders.append(shop.order())
+            shop.pay(orders[-1])
 
-    worker = "coterie", "worker", "shop.settings", "--concurrency", "2"
-    old_worker = site.start(old, *worker)
+    def finish():
+        site.finish("django.default.default")
+        site.finish("shop")
+
+    old_worker = site.start(old, *shop.WORKER)
     order(10)
-    site.finish("django.default.default")
-    new_worker = site.start(new, *worker)
-    eventually(lambda: order(5) or site.column("SELECT id FROM shop_order WHERE receipt LIKE 'Thanks%'"))
+    finish()
+    new_worker = site.start(new, *shop.WORKER)
+    eventually(lambda: (site.directory / "log").read_text().count("running check_out") == 2)
+    order(10)
     old_worker.terminate()
     site.succeeds(old_worker)
-    site.finish("django.default.default")
+    finish()
 
     # The worker's connections are dead after a restart. No try fails, because it checks them.
     site.restart_database()
     order(10)
-    site.finish("django.default.default")
+    finish()
     assert "has failed" not in (site.directory / "log").read_text()
     order(20)
     site.restart_database()
-    site.finish("django.default.default")
+    finish()
     new_worker.terminate()
     site.succeeds(new_worker)
-    receipts = site.column("SELECT receipt FROM shop_order WHERE is_packed ORDER BY id")
-    assert [receipt.split()[-1] for receipt in receipts] == emails
+    assert site.column("SELECT order_id FROM shop_invoice ORDER BY order_id") == orders
+    assert shop.count_mails("Your invoice") == shop.count_mails("Your order") == len(orders)
 
 
 @pytest.fixture

@@ -224,6 +224,20 @@ def test_a_django_site_runs_tasks_and_caches_without_a_server():
     assert run_in_site("-c", f"{head}; print(cache.get('greeting'))") == "Hello, Ann\n"
 
 
+def test_one_worker_serves_a_django_site_and_its_tasks_object():
+    write_site(read_block("docs/django.md", "TEST_RUNNER"))
+    shutil.copy(Path(__file__).with_name("programs") / "greet_with_django.py", "greetings.py")
+    Path("shop").mkdir()
+    task = (
+        "from greetings import greet\nwelcome = tasks.task(lambda: greet.enqueue('Ann').id, name='welcome')"
+    )
+    Path("shop/jobs.py").write_text(f"{read_block('docs/django.md', 'wait_for_commit')}\n{task}")
+    head = "import django; django.setup(); from greetings import cache; from shop.jobs import welcome"
+    run_in_site("-c", f"{head}; welcome.enqueue()")
+    output_of("-m", "coterie", "worker", "shop.jobs", "mysite.settings", "--burst", "--concurrency=1")
+    assert run_in_site("-c", f"{head}; print(cache.get('greeting'))") == "Hello, Ann\n"
+
+
 def test_sessions_of_django_outlive_a_cleared_cache(monkeypatch):
     program = """
 import django; django.setup()

@@ -1,10 +1,11 @@
-"""A Django site that sends its receipts in the background. It needs Django 6, psycopg and PostgreSQL.
+"""A Django shop with an order pipeline and a nightly report. It needs Django 6, psycopg, PostgreSQL and the extra `cron`.
 
 Set PGHOST, PGUSER, PGDATABASE and COTERIE_URL, and then run:
 
     python manage.py migrate --run-syncdb
-    python manage.py runserver
-    coterie worker shop.settings
+    gunicorn shop.wsgi --workers 2
+    coterie worker shop.settings shop.jobs
 
-`pytest` runs its tests, which need pytest-django, but no cluster and no worker.
+`jobs.py` has the pipeline and the report, and `tasks.py` a task of django.tasks. One worker runs them all.
+`pytest` runs the tests, which need pytest-django, but no cluster and no worker.
 """

@@ -1,4 +1,5 @@
 SECRET_KEY = "for tests"
+ROOT_URLCONF = "commit_cases"
 DATABASES = {
     name: {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"} for name in ("default", "other")
 }

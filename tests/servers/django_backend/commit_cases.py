@@ -16,7 +16,10 @@ from coterie.__main__ import main
 from coterie.tasks import Fail, Tasks, current_job
 from coterie.tasks._store import worker_client
 
-pytestmark = pytest.mark.django_db(transaction=True, databases="__all__")
+pytestmark = [
+    pytest.mark.django_db(transaction=True, databases="__all__"),
+    pytest.mark.usefixtures("coterie_tasks"),
+]
 
 tasks = Tasks("shop", wait_for_commit=True)
 calls = []
@@ -29,7 +32,7 @@ def echo(value):
 
 
 @pytest.fixture(autouse=True)
-def clean(coterie_tasks, monkeypatch):
+def clean(monkeypatch):
     monkeypatch.setenv("COTERIE_URL", "memory:")
     calls.clear()
 
@@ -54,7 +57,7 @@ def rolled_back(using=None):
 
 
 @pytest.fixture
-def command(capsys, coterie_tasks):
+def command(capsys):
     def run(*words):
         assert main([*words]) == 0
         worker_client.clear()
@@ -112,13 +115,14 @@ def test_a_chain_is_held_and_canceled_as_a_whole():
     assert (len(work()), last.result(0)) == (3, "first")
 
 
-def test_a_job_joins_its_line_at_the_commit():
+def test_a_held_job_does_not_block_its_line_and_keeps_its_place_after_the_commit():
     in_line = echo.options(line=7)
     with transaction.atomic():
         in_line.enqueue("second")
         in_line.options(priority=-1).enqueue("third")
         in_thread(lambda: in_line.enqueue("first"))
-    in_line.options(priority=-2).enqueue("fourth")
+        assert work() == ["first"]
+        in_thread(lambda: in_line.options(priority=-2).enqueue("fourth"))
     assert work() == ["first", "second", "third", "fourth"]
 
 
@@ -295,7 +299,6 @@ async def async_view(_request):
 urlpatterns = [path("", view), path("async", async_view)]
 
 
-@pytest.mark.urls(__name__)
 def test_atomic_requests_hold_the_jobs_of_a_view(client, monkeypatch):
     monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", True)
     with pytest.raises(ZeroDivisionError):
@@ -304,7 +307,6 @@ def test_atomic_requests_hold_the_jobs_of_a_view(client, monkeypatch):
     assert work() == ["view"]
 
 
-@pytest.mark.urls(__name__)
 def test_an_async_view_enqueues_in_the_transaction_of_its_thread(async_client):
     with rolled_back():
         async_to_sync(async_view)(None)
