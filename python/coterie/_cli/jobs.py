@@ -174,7 +174,8 @@ def _change(jobs: Iterable[tuple[JobStore, JobRow]], ids: list[str], args: argpa
     """Retry or discard the jobs with these ids, or all of them."""
     # The id of a Django result is that of its job, after the name of its queue.
     given = {id.rpartition("-")[2]: id for id in ids}
-    changed, kept = [], []
+    changed: list[str] = []
+    kept: list[str] = []
     for store, row in jobs:
         name = row["id"].rpartition("-")[2]
         if name in given or not ids:

@@ -22,8 +22,9 @@ _HELP = """
 Prints for each queue how long its oldest due job has waited, how many jobs of each task wait and why, its paused
 tasks, and its workers with their jobs.
 
-A job is due when it is enqueued, or when its delay ends, even if a pause or a rate limit holds it back. Its age
-compares this machine's clock with that of the program that enqueued it. A dead worker is listed until its ttl ends.
+A job is due when it is enqueued, or when its delay ends, even if a pause or a rate limit holds it back. A job is
+not due while it waits for other jobs, but afterward that time counts toward its age. The age compares this machine's clock
+with that of the program that enqueued it. A dead worker is listed until its ttl ends.
 
 Release 0.9.0 and earlier store neither the host of a worker nor the time of a job. So such a worker has only an
 id, and the age is unknown while such a job is due.
