@@ -147,15 +147,22 @@ def test_hooks_open_a_client_and_report_failures_in_shared_processes(shop):
     task = """
 @tasks.task(tries=1)
 async def divide(number):
+    if number == 2 and not os.path.exists("postponed"):
+        open("postponed", "w").close()
+        raise Postpone(0)
     return [http.is_closed, 6 // number]
 """
-    shop.write("import httpx, logging\n" + read_block("docs/tasks.md", "around_process") + task)
+    shop.write(
+        "import httpx, logging\nfrom coterie.tasks import Postpone\n"
+        + read_block("docs/tasks.md", "around_process")
+        + task
+    )
     good, bad = shop.enqueue("divide", 2), shop.enqueue("divide", 0)
     _, _, _, module, *options = read_block("docs/tasks.md", "--concurrency 500").split()
     assert module == "shop"
     shop.burst(*options)
     assert good.result(timeout=TIMEOUT) == [False, 3]
-    assert f"job {bad.id} has failed" in shop.read("log")
+    assert [f"job {job.id} has failed" in shop.read("log") for job in (good, bad)] == [False, True]
 
 
 def test_a_job_sees_the_settings_that_work_names(tmp_path):

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use coterie_core::base::wire::Encode;
 use coterie_core::replica::StateMachine as _;
 use coterie_core::store::{
-    CommandOutcome, Deferrable, Finish, JobLinks, KeptValue, KeyEntry, Obstacle, Profile, Put, RateRule,
-    SCHEDULER_FROM, Store, StoreCommand, StoreLimits, StoreQuery, StoreRefusal, TakeRequest, TaskCounts,
-    TaskRule, WorkBatch,
+    CommandOutcome, Deferrable, Finish, JobLinks, KeptValue, KeyEntry, NewItems, Obstacle, Profile, Put,
+    RateRule, SCHEDULER_FROM, Store, StoreCommand, StoreLimits, StoreQuery, StoreRefusal, TakeRequest,
+    TaskCounts, TaskRule, WorkBatch,
 };
 
 use crate::helpers::bytes;
@@ -54,6 +54,13 @@ fn exchange(done: &[KeyEntry]) -> StoreCommand {
     StoreCommand::ExchangeItems { queue: bytes("q/"), finishes, request: request.into() }
 }
 
+fn addition(names: &[&str]) -> StoreCommand {
+    let items = names.iter().map(|name| (bytes(name), bytes("item"))).collect();
+    let batch =
+        NewItems { header: format!("{HEADER}\n").into(), ticket: bytes("t"), have_rules: false, items };
+    StoreCommand::AddItems { queue: bytes("q/"), batch: batch.into() }
+}
+
 fn work(store: &mut Store, done: &[KeyEntry]) -> WorkBatch {
     let CommandOutcome::Work(batch) = reply(store, exchange(done)) else { panic!("no batch") };
     *batch
@@ -80,9 +87,22 @@ fn one_command_finishes_jobs_and_takes_those_that_waited_for_them() {
 }
 
 #[test]
-fn an_earlier_format_refuses_the_command() {
-    let outcome = reply(&mut store_in(SCHEDULER_FROM - 1), exchange(&[]));
-    assert_eq!(outcome, CommandOutcome::Refused(StoreRefusal::Malformed));
+fn one_command_adds_all_items_or_none() {
+    let mut store = store_in(SCHEDULER_FROM);
+    let revision = store.revision();
+    let refused = reply(&mut store, addition(&["x", "y", "y"]));
+    assert_eq!(refused, CommandOutcome::Refused(StoreRefusal::DuplicateKey));
+    reply(&mut store, addition(&["x", "y"]));
+    assert_eq!((store.revision(), &names(&work(&mut store, &[]))[..]), (revision + 1, &b"acxy"[..]));
+    assert_eq!(store.get(b"q/ticket/y").map(|entry| entry.value), Some(bytes("t")));
+}
+
+#[test]
+fn an_earlier_format_refuses_the_commands() {
+    for command in [exchange(&[]), addition(&["x"])] {
+        let outcome = reply(&mut store_in(SCHEDULER_FROM - 1), command);
+        assert_eq!(outcome, CommandOutcome::Refused(StoreRefusal::Malformed));
+    }
 }
 
 #[test]
@@ -108,6 +128,7 @@ fn the_encoding_of_format_11_is_unchanged() {
         "profile": hexadecimal(&profile().to_bytes()),
         "command": hexadecimal(&command.to_bytes()),
         "answer": hexadecimal(&reply(&mut store, command).to_bytes()),
+        "addition": hexadecimal(&addition(&["x"]).to_bytes()),
         "query": hexadecimal(&StoreQuery::Tasks { queue: bytes("q/"), now: 5 }.to_bytes()),
         "counts": hexadecimal(&CommandOutcome::Tasks(vec![counts]).to_bytes()),
         "links query": hexadecimal(&StoreQuery::Links { queue: bytes("q/"), name: bytes("a") }.to_bytes()),

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from coterie._base.awaitables import in_thread
 from coterie._cluster.client.cores import STEPS_MAX
 from coterie._cluster.recipes.queues.backlog import REQUEST_MAX, At, with_rules
+from coterie._cluster.recipes.queues.workers import BATCH_MAX
 from coterie.exceptions import ConfigError, CoterieError, RequestError, TaskError, UnavailableError
 from coterie.tasks import _framework as framework, _loops as loops
 from coterie.tasks._current import current_run
@@ -18,6 +19,8 @@ from coterie.tasks._new_jobs import ARGUMENTS_MAX, NewJob
 from coterie.tasks._store import JobStore, TaskSpec
 from coterie.tasks._values import JobReference, call_in, is_in_queue, probable_key
 
+# Each job has two steps: its item and its ticket.
+_JOBS_MAX = STEPS_MAX // 2
 _BYTES_MAX = REQUEST_MAX // 2
 
 #: The positional and the keyword arguments of a call.
@@ -49,8 +52,9 @@ class Batches:
         self._parent = current_run()
         # The keys in which a parent of another queue records the jobs. No transaction can span two stores.
         self._foreign_records: dict[str, bytes] = {}
+        # The most jobs in a request. A child has two more steps than a job, and each argument has one.
+        self._count = _JOBS_MAX // 2
         self._jobs = self._new_jobs(calls) if calls else []
-        self._is_recorded = any(job.record for job in self._jobs[:1])
         # The ids of the jobs that are stored, and the number of those that are being sent.
         self._ids: list[str] = []
         self._sending = 0
@@ -112,6 +116,7 @@ class Batches:
         prefix = keys.item_prefixes[options.line is not None or bool(rules)]
         items = keys.new_items(values, priority, delay, prefix + group)
         if not (group or self._parent or any(needs for _, needs in encoded)):
+            self._count = _JOBS_MAX if self._store.waits_for_commit else BATCH_MAX
             return [*map(NewJob, items)]
         jobs = []
         for item, (value, needs) in zip(items, encoded, strict=True):
@@ -168,12 +173,10 @@ class Batches:
 
     def _split(self) -> Iterator[list[NewJob]]:
         """Yield each batch when the previous one is stored."""
-        # A job has its item and its ticket, and a child two more steps. One step is left for its arguments.
-        count = STEPS_MAX // 2 if not self._is_recorded else STEPS_MAX // 4
         while (start := len(self._ids)) < len(self._jobs):
-            batch = self._jobs[start : start + count]
-            if any(job.arguments for job in batch):
-                del batch[count * 2 // 3 :]
+            batch = self._jobs[start : start + self._count]
+            if self._count < _JOBS_MAX and any(job.arguments for job in batch):
+                del batch[STEPS_MAX // 5 :]
             while len(batch) > 1 and sum([len(job.item.value) for job in batch]) > _BYTES_MAX:
                 del batch[len(batch) // 2 :]
             self._sending = len(batch)
@@ -204,6 +207,8 @@ class Batches:
 
     def _note_stored(self, batch: list[NewJob], ids: list[str]) -> None:
         self._ids += ids
+        if len(ids) < len(batch):  # this store takes only transactions
+            self._count = len(ids)
         if self._parent is not None:
             self._parent.children.update(ids)
             # A job that has absorbed this one may have ended already, and a rollback deletes the record.

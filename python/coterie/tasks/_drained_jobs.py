@@ -15,10 +15,10 @@ from coterie._cluster.client.connections import origin_of
 from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.client.values import Entry
 from coterie._cluster.connect.interface_sync import WorkItem
-from coterie._cluster.recipes.queues.backlog import StoredItem
+from coterie._cluster.recipes.queues.backlog import Layout, StoredItem
 from coterie._cluster.recipes.queues.scheduling import Backlog, Profile, new_request
 from coterie._cluster.recipes.queues.tested import enqueue_listeners
-from coterie._cluster.recipes.queues.workers import take_exactly
+from coterie._cluster.recipes.queues.workers import take_exactly, take_nothing
 from coterie.tasks import _framework as framework
 from coterie.tasks._store import JobStore
 
@@ -66,6 +66,7 @@ class TestedJobs(AllJobs):
         self._known: set[bytes] = set()
         # The jobs that this drain has taken or enqueued since it has read them.
         self._changed: list[bytes] = []
+        take_nothing(self.queue)
 
     def take(self) -> WorkItem | None:
         # Reading all jobs for each take would need quadratic time. But before the drain ends, it must have seen all.
@@ -81,6 +82,7 @@ class TestedJobs(AllJobs):
         return changed + new
 
     def _start_over(self) -> list[bytes]:
+        take_nothing(self.queue)
         self._backlog = Backlog(self.store.keys)
         self._known.clear()
         return [*_tested_names(self.store)]
@@ -147,10 +149,9 @@ def _is_pytest_running() -> bool:
     return "pytest" in sys.modules and ("PYTEST_VERSION" in os.environ or "PYTEST_CURRENT_TEST" in os.environ)
 
 
-def _remember_if_tested(keys: Sequence[bytes]) -> None:
-    for key in keys if _is_testing() else ():
-        prefix, _, _, name = key.rsplit(b"/", 3)
-        _tested_items[prefix + b"/"][name] = None
+def _remember_if_tested(keys: Layout, names: Sequence[str]) -> None:
+    if _is_testing():
+        _tested_items[keys.prefix].update(dict.fromkeys(name.encode() for name in names))
 
 
 # A test may clear the environment.

@@ -179,7 +179,7 @@ class LocalScope(Scope):
             raise self.interruption
         return outcome
 
-    def _note_enqueued(self, _keys: object) -> None:
+    def _note_enqueued(self, *_: object) -> None:
         self.has_enqueued = True
 
     def call_task(self, call: Call) -> Any:

@@ -48,7 +48,7 @@ def failure(
         call = item.value if len(item.value) <= _CALL_MAX else b""
         value = encode_handler(handler.name, job, failed.tries, failed.consumer, last_try, call)
         new = keys.new_item(value, item.priority, 0.0, keys.item_prefixes[1])
-        note_enqueued(new.key)
+        note_enqueued(keys, [new.name.decode()])
         steps += [*keys.addition(new), ("put", keys.note(job, "final"), b"")]
     if cause is not None:
         # After a retry of the cause, nothing would revive this job.

@@ -31,10 +31,13 @@ class Enqueuer:
         self._producer = producer
 
     async def add(self, jobs: Sequence[NewJob]) -> list[str]:
-        """Store a batch of jobs, and return their ids. A job that exists already has the id of that one."""
-        if all(job.is_plain for job in jobs):
-            await self._producer.add([], self._keys.addition(*[job.item for job in jobs]))
-            return [job.id for job in jobs]
+        """Store a batch of jobs, and return their ids. A job that exists already has the id of that one.
+
+        Of plain jobs that are too many for a transaction, it may store only the first.
+        """
+        if not any(job.arguments or job.group or job.record or job.replaces for job in jobs):
+            count = await self._producer.add_alike([job.item for job in jobs])
+            return [job.id for job in jobs[:count]]
         ids = {job.id: job.id for job in jobs}
         pins = Pins(self._keys, {id: key for job in jobs for id, key in job.arguments.items()})
         while jobs:

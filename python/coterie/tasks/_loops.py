@@ -46,7 +46,7 @@ async def enqueue(store: JobStore, jobs: Sequence[NewJob]) -> list[str]:
         return await Enqueuer(context, store, Producer(context, store.keys, siblings)).add(jobs)
 
     ids = await _call(store, request)
-    note_enqueued(*[store.keys.items + id.encode() for id in ids])
+    note_enqueued(store.keys, ids)
     return ids
 
 

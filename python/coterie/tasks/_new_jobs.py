@@ -40,11 +40,6 @@ class NewJob(NamedTuple):
         """Its id."""
         return self.item.name.decode()
 
-    @property
-    def is_plain(self) -> bool:
-        """Whether nothing but its item and its ticket is written."""
-        return not (self.arguments or self.group or self.record or self.replaces)
-
     def with_rules(self, keys: Layout, **rules: object) -> NewJob:
         """Return this job with further rules."""
         item = self.item

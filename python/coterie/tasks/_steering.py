@@ -152,5 +152,5 @@ def _failure_of(store: JobStore, job: str) -> StoredItem | None:
 
 def _revive(store: JobStore, failure: StoredItem) -> bool:
     item = store.keys.revived(failure)
-    note_enqueued(item.key)
+    note_enqueued(store.keys, [item.name.decode()])
     return store.producer().add([unchanged(failure)], store.keys.revival(failure, item))

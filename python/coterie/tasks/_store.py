@@ -374,14 +374,14 @@ class JobStore:
         return [*map({entry.key: entry.value for entry in kv.range(prefix)}.get, keys)]
 
     def enqueue(self, jobs: Sequence[NewJob]) -> list[str]:
-        """Add a batch of jobs, and return their ids."""
+        """Do as `Enqueuer.add` does, if the store has room."""
         if self.forward is not None:
             return list(self.forward("enqueue", jobs))
         producer = self.producer()
         producer.check_usable()
         self.reserve(self.size_of_jobs([job.item for job in jobs]))
         ids = Enqueuer(context_of(self.client), self, producer).add(jobs)
-        note_enqueued(*[self.keys.items + id.encode() for id in ids])
+        note_enqueued(self.keys, ids)
         return ids
 
     def size_of_jobs(self, items: Sequence[StoredItem]) -> int:

@@ -474,6 +474,18 @@ impl ClientCore {
         self.command(how, &command, convert::transaction)
     }
 
+    /// Add the items ``(name, value)`` to a queue. `shared` has their header, their ticket, and whether they have rules.
+    fn add_items(
+        &self,
+        queue: &Arg<'_>,
+        shared: &Arg<'_>,
+        items: Vec<(Arg<'_>, Arg<'_>)>,
+        how: CallMode<'_>,
+    ) -> PyResult<Py<PyAny>> {
+        let batch = convert::new_items(shared, &items)?.into();
+        self.command(how, &StoreCommand::AddItems { queue: text(queue)?, batch }, convert::transaction)
+    }
+
     /// Remove the items ``(name, revision, [(key, value, ttl)])`` of a queue, and take the next ones.
     ///
     /// Return whether each was removed, the taken and the exhausted entries, whether the consumer has expired,

@@ -215,6 +215,7 @@ fn first_key(command: &StoreCommand) -> Option<&bytes::Bytes> {
         | StoreCommand::TakeItem { queue: key, .. }
         | StoreCommand::ReturnItem { queue: key, .. }
         | StoreCommand::HeldItems { queue: key, .. }
+        | StoreCommand::AddItems { queue: key, .. }
         | StoreCommand::ExchangeItems { queue: key, .. }
         | StoreCommand::Acquire { name: key, .. }
         | StoreCommand::AcquireFor { name: key, .. } => Some(key),

@@ -250,6 +250,7 @@ impl Store {
             | StoreCommand::TakeItem { queue, .. }
             | StoreCommand::ReturnItem { queue, .. }
             | StoreCommand::HeldItems { queue, .. }
+            | StoreCommand::AddItems { queue, .. }
             | StoreCommand::ExchangeItems { queue, .. } => {
                 check_change(user, &KeyRange::prefix(queue.clone()), true)
             }

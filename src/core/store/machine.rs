@@ -324,6 +324,7 @@ impl Store {
                 self.return_item((queue, name), *revision, header, *has_failed)
             }
             StoreCommand::HeldItems { queue, consumer } => self.held_items(queue, consumer),
+            StoreCommand::AddItems { queue, batch } => self.add_items(queue, batch),
             StoreCommand::ExchangeItems { queue, finishes, request } => {
                 self.exchange_items(queue, finishes, request)
             }

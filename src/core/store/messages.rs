@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coterie_macros::Wire;
 
-use super::scheduler::{Finish, JobLinks, TakeRequest, TaskCounts, WorkBatch};
+use super::scheduler::{Finish, JobLinks, NewItems, TakeRequest, TaskCounts, WorkBatch};
 use super::{RateDecision, RateError, RateLimit, Right};
 use crate::base::wire::{Decode, Encode, Malformed, WireReader};
 use crate::state::{LeaseId, LeaseTerms, Milliseconds, Revision};
@@ -426,6 +426,16 @@ pub enum StoreCommand {
         finishes: Vec<Finish>,
         /// The consumer's id, and the items that it wants.
         request: Box<TakeRequest>,
+    },
+    /// Adds items to a queue, each with its ticket, all or none and in one revision. It holds more items than a
+    /// transaction can, and is answered as one without steps. Refused as malformed if the semantics version is below
+    /// [`SCHEDULER_FROM`](super::SCHEDULER_FROM).
+    #[tag(21)]
+    AddItems {
+        /// The prefix of all keys of the queue.
+        queue: Bytes,
+        /// The items.
+        batch: Box<NewItems>,
     },
 }
 
@@ -974,7 +984,7 @@ impl StoreCommand {
                 semantics < super::ITEMS_FROM
             }
             Self::RateLimit { .. } => semantics < super::RATE_LIMITS_FROM,
-            Self::ExchangeItems { .. } => semantics < super::SCHEDULER_FROM,
+            Self::ExchangeItems { .. } | Self::AddItems { .. } => semantics < super::SCHEDULER_FROM,
             Self::PutMany(_) => semantics < super::BATCHES_FROM,
             _ => false,
         }

@@ -119,8 +119,8 @@ pub use messages::{
 pub use rate::{RateDecision, RateError, RateLimit, RateState};
 pub use roles::{ROLES_KEY, Right};
 pub use scheduler::{
-    ChosenItem, Finish, JobLinks, KeptValue, Obstacle, Profile, QueueKey, RateRoom, RateRule, TakeRequest,
-    TaskCounts, TaskRule, WorkBatch, WorkChoice, WorkScheduler,
+    ChosenItem, Finish, JobLinks, KeptValue, NewItems, Obstacle, Profile, QueueKey, RateRoom, RateRule,
+    TakeRequest, TaskCounts, TaskRule, WorkBatch, WorkChoice, WorkScheduler,
 };
 pub use snapshot::PinnedSnapshot;
 

@@ -48,7 +48,7 @@ def test_one_key_for_all_jobs_is_refused(tasks):
 
 
 def test_an_error_names_the_stored_jobs(tmp_path):
-    with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path, quota=400_000) as member:
+    with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path, quota=1_200_000) as member:
         tasks = Tasks("shop", member)
         with pytest.raises(coterie.QuotaError, match=r"the first \d+ of 5000 jobs are stored") as caught:
             tasks.task(abs).enqueue_many(zip(range(5000)))
@@ -67,7 +67,7 @@ def test_an_error_names_the_jobs_whose_request_got_no_answer(tasks, monkeypatch)
 
     monkeypatch.setattr(JobStore, "enqueue", lose_the_second_answer)
     with pytest.raises(coterie.UnknownOutcomeError, match="may be") as caught:
-        tasks.task(abs).enqueue_many(zip(range(1000)))
+        tasks.task(abs).enqueue_many(zip(range(1100)))
     ids = caught.value.stored + caught.value.uncertain
     tasks.drain()
     assert caught.value.uncertain

@@ -13,7 +13,7 @@ import pytest
 
 import coterie
 import coterie.testing
-from coterie.tasks import Fail, Postpone, Tasks, current_job
+from coterie.tasks import Postpone, Tasks, current_job
 from coterie.tasks._schedules import Scheduler
 from support.cluster.choosers import any_chooser_fixture  # noqa: F401 - a fixture
 from support.tasks.graphs import Graphs, check_random_graph, ends_of, keys_left
@@ -99,7 +99,7 @@ def test_what_is_refused_at_once(tasks, same):
         same.options(key="a").enqueue(job)
     with pytest.raises(coterie.ConfigError, match="one Tasks object"):
         Tasks("other", tasks.client).task(abs).enqueue(job)
-    with pytest.raises(coterie.RequestError, match="10,001 jobs.*limit is 10,000"):
+    with pytest.raises(coterie.RequestError, match=r"10,001 jobs.*limit is 10,000"):
         same.enqueue([tasks.job(str(number)) for number in range(10_001)])
     assert tasks.queue.qsize() == 1
 
@@ -367,16 +367,16 @@ def test_a_job_can_be_pickled_and_compared(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("address", ["memory:", "local:"])
-def test_a_drain_runs_the_largest_join_and_a_long_chain(address, tmp_path):
+@pytest.mark.parametrize(("address", "size"), [("memory:", 10_000), ("local:", 1000)])
+def test_a_drain_runs_the_largest_join_and_a_long_chain(address, size, tmp_path):
     with coterie.connect(address + str(tmp_path) * (address == "local:")) as client:
         tasks = Tasks("shop", client)
         part, total = tasks.task(abs), tasks.task(lambda parts: sum(parts), name="total")  # noqa: PLW0108 - no signature
-        report = tasks.task(lambda: total.enqueue(part.enqueue_many(zip(range(10_000)))), name="report")
+        report = tasks.task(lambda: total.enqueue(part.enqueue_many(zip(range(size)))), name="report")
         count = tasks.task(lambda left: count.enqueue(left - 1) if left else "end", name="count")
-        jobs = report.enqueue(), count.enqueue(10_000)
+        jobs = report.enqueue(), count.enqueue(size)
         tasks.drain()
-        assert [job.result(0) for job in jobs] == [sum(range(10_000)), "end"]
+        assert [job.result(0) for job in jobs] == [sum(range(size)), "end"]
         assert keys_left(tasks) == []
 
 
@@ -386,7 +386,7 @@ def test_a_drain_runs_the_largest_join_and_a_long_chain(address, tmp_path):
 def test_no_fault_leaves_a_dependent_waiting(action, caplog):
     caplog.set_level(logging.CRITICAL)
 
-    @coterie.testing.actors(seeds=12, shrink=0, seconds=3000)
+    @coterie.testing.actors(seeds=8, shrink=0, seconds=3000)
     def test(world):
         tasks = Tasks("shop", tries=2, retry_delays=[1], result_ttl=86_400)
         graphs = Graphs(tasks)

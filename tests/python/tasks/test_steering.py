@@ -60,7 +60,7 @@ def test_fail_ends_a_job_at_once_and_its_handler_gets_the_failure(tasks, same, e
 
 def test_a_handler_is_retried_and_has_no_handler(tasks):
     divide = tasks.task(divmod, tries=1)
-    divide.on_failure(lambda failure: 1 / 0)  # noqa: ARG005 - it must take one
+    divide.on_failure(lambda failure: 1 / 0)
     divide.enqueue(1, 0)
     tasks.drain()
     assert [(it.task, it.tries) for it in tasks.failures()] == [("divmod", 1), ("divmod.on_failure", 5)]

@@ -319,6 +319,7 @@ impl Plain {
             }
             StoreCommand::Claim { .. }
             | StoreCommand::TakeItem { .. }
+            | StoreCommand::AddItems { .. }
             | StoreCommand::ExchangeItems { .. }
             | StoreCommand::ReturnItem { .. }
             | StoreCommand::HeldItems { .. } => unreachable!("the model of claims is in test_claims.py"),

@@ -237,6 +237,16 @@ class Core(Protocol):
 
     # Work queues
 
+    def add_items(
+        self,
+        queue: Key,
+        shared: tuple[bytes, bytes, bool],
+        items: Sequence[tuple[bytes, bytes]],
+        timeout: float,
+        /,
+    ) -> TransactionReply:
+        """Add items by name and value. `shared` has their header, their ticket, and whether they have rules."""
+
     def exchange_items(
         self, queue: Key, finishes: Sequence[Finish], request: TakeRequest, timeout: float, /
     ) -> ExchangeReply:

@@ -28,7 +28,16 @@ _LINGER = 1.0
 # Seconds after which an idle watch of a backend notes its position.
 _PROGRESS_INTERVAL = 10.0
 # The requests that change keys.
-_CHANGES = ("put", "put_expiring", "expire", "put_many", "delete", "compare_and_swap", "transaction")
+_CHANGES = (
+    "put",
+    "put_expiring",
+    "expire",
+    "put_many",
+    "delete",
+    "compare_and_swap",
+    "transaction",
+    "add_items",
+)
 
 
 class _Request(Generic[_P, _T]):
@@ -61,6 +70,7 @@ class _Requests:
     compact = _Request(cores.Core.compact)
     revoke = _Request(cores.Core.revoke)
     holder = _Request(cores.Core.holder)
+    add_items = _Request(cores.Core.add_items)
     exchange_items = _Request(cores.Core.exchange_items)
     count_tasks = _Request(cores.Core.count_tasks)
     job_links = _Request(cores.Core.job_links)

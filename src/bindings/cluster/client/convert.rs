@@ -12,7 +12,7 @@ use coterie_core::replica::MemberAnswer;
 use coterie_core::store::CommandOutcome::Done;
 use coterie_core::store::{
     CommandOutcome, Compare, ComparedValue, Comparison, EventKind, Finish, KeptValue, KeyEntry, KeyRange,
-    LeaseId, OperationOutcome, Put, PutLease, RangeQuery, StoreAnswer, StoreOperation,
+    LeaseId, NewItems, OperationOutcome, Put, PutLease, RangeQuery, StoreAnswer, StoreOperation,
 };
 use coterie_net::client::HeldLock;
 use coterie_net::rpc::{DialCause, DialFailure};
@@ -114,6 +114,14 @@ pub(super) fn finish(finish: &Arg<'_>) -> PyResult<Finish> {
         Ok(KeptValue { key: text(key)?, value: bytes(value)?, ttl: duration(*ttl) })
     });
     Ok(Finish { name: text(&name)?, revision, kept: kept.collect::<PyResult<_>>()? })
+}
+
+/// Reads ``(header, ticket, have_rules)``, and the names and values of items.
+pub(super) fn new_items(shared: &Arg<'_>, items: &[(Arg<'_>, Arg<'_>)]) -> PyResult<NewItems> {
+    let (header, ticket, have_rules): (Arg<'_>, Arg<'_>, _) = shared.extract()?;
+    let items =
+        items.iter().map(|(name, value)| Ok((text(name)?, bytes(value)?))).collect::<PyResult<_>>()?;
+    Ok(NewItems { header: bytes(&header)?, ticket: bytes(&ticket)?, have_rules, items })
 }
 
 /// Reads the seconds after which a key expires, if it does.

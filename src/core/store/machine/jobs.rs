@@ -15,12 +15,12 @@ use crate::store::scheduler::keys::{self, CONSUMER_PREFIX, ITEM_PREFIXES, NEEDED
 use crate::store::versions::KeyHistory;
 use crate::store::work::{ItemRecord, TICKETS};
 use crate::store::{
-    CommandOutcome, Finish, JobLinks, KeyRange, Put, PutLease, QueueKey, RateLimit, RateRoom, RateRule,
-    Refusable, Revision, SCHEDULER_FROM, StoreCommand, StoreRefusal, TakeRequest, TaskCounts, WorkBatch,
-    WorkChoice, WorkScheduler,
+    CommandOutcome, Finish, JobLinks, KeyRange, NewItems, Put, PutLease, QueueKey, RateLimit, RateRoom,
+    RateRule, Refusable, Revision, SCHEDULER_FROM, StoreCommand, StoreRefusal, TakeRequest, TaskCounts,
+    WorkBatch, WorkChoice, WorkScheduler,
 };
 
-/// The most items that one command finishes, and the most that it takes.
+/// The most items that one command adds, finishes or takes.
 pub const BATCH_ITEMS_MAX: u64 = 1024;
 /// The key that is written with each take that other takes depend on. A consumer that chooses from a copy of the keys,
 /// as it does just after an upgrade, compares it, and so notices that its copy is behind.
@@ -30,6 +30,24 @@ const GUARD_TTL: Duration = Duration::from_secs(600);
 const GARBAGE_MAX: usize = 1 << 15;
 
 impl Store {
+    /// Executes [`StoreCommand::AddItems`].
+    pub(super) fn add_items(&mut self, queue: &[u8], batch: &NewItems) -> Refusable {
+        let NewItems { header, ticket, have_rules, items } = batch;
+        self.admit_exchange(queue, &[], items.len() as u64)?;
+        if !items.is_sorted_by(|(one, _), (other, _)| one < other) {
+            return Err(StoreRefusal::DuplicateKey);
+        }
+        let prefix = ITEM_PREFIXES[usize::from(*have_rules)];
+        let shared = 2 * queue.len() + prefix.len() + header.len() + TICKETS.len() + ticket.len();
+        let weight = |(name, value): &(Bytes, Bytes)| (shared + 2 * name.len() + value.len()) as u64;
+        self.reserve_quota(items.iter().map(|item| weight(item) + 2 * LEASE_WEIGHT).sum())?;
+        for (name, value) in items {
+            self.set(&[queue, prefix, name].concat(), &[&header[..], value].concat(), 0);
+            self.set(&[queue, TICKETS, name].concat(), ticket, 0);
+        }
+        Ok(CommandOutcome::Transaction { succeeded: true, results: Vec::new() })
+    }
+
     /// Executes [`StoreCommand::ExchangeItems`].
     pub(super) fn exchange_items(
         &mut self,

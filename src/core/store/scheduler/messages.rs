@@ -61,6 +61,19 @@ pub struct TakeRequest {
     pub profile: Option<Profile>,
 }
 
+/// Items that have the same header, and are first due at the same time.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+pub struct NewItems {
+    /// The first line of each item, with its line feed.
+    pub header: Bytes,
+    /// The value of each ticket.
+    pub ticket: Bytes,
+    /// Whether the items are jobs with a line or rules.
+    pub have_rules: bool,
+    /// The name and the bytes of each item, with ascending names.
+    pub items: Vec<(Bytes, Bytes)>,
+}
+
 /// An item whose work is done.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
 pub struct Finish {

@@ -38,7 +38,8 @@ use std::sync::Arc;
 
 pub use choice::{ChosenItem, RateRoom, WorkChoice};
 pub use messages::{
-    Finish, JobLinks, KeptValue, Obstacle, Profile, RateRule, TakeRequest, TaskCounts, TaskRule, WorkBatch,
+    Finish, JobLinks, KeptValue, NewItems, Obstacle, Profile, RateRule, TakeRequest, TaskCounts, TaskRule,
+    WorkBatch,
 };
 
 use super::Revision;

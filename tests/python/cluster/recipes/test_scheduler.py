@@ -9,14 +9,24 @@ import pytest
 
 import coterie
 from coterie import _coterie
-from coterie._cluster.recipes.queues.backlog import PARKED, Layout, StoredItem, line_of, task_of
+from coterie._cluster.recipes.queues.backlog import PARKED, Layout, StoredItem, line_of, rules_of, task_of
 from coterie._cluster.recipes.queues.scheduling import Backlog, Offer
 
 KEYS = Layout("jobs")
 TASKS = "a", "b", "c/ü"
 WORKERS = "x", "y", "z"
 TRIES = 4
-RULES = "due", "pause", "concurrency", "line", "known task", "started job", "lowest limit"
+RULES = (
+    "due",
+    "pause",
+    "concurrency",
+    "line",
+    "known task",
+    "started job",
+    "lowest limit",
+    "arguments",
+    "chore",
+)
 
 
 class Twin:
@@ -31,12 +41,37 @@ class Twin:
     def is_running(self, item):
         return item.consumer in self.profiles
 
+    def failures_for(self, item):
+        keys = [KEYS.failed + name.encode() for name in rules_of(item.value).get("needs", [])]
+        return [self.keys[key] for key in keys if key in self.keys]
+
+    def is_chore(self, item):
+        is_strict = "allow_failures" not in rules_of(item.value)
+        return is_strict and bool(self.failures_for(item)) and self.without != "chore"
+
+    def is_blocked(self, item):
+        needs = rules_of(item.value).get("needs", [])
+        return not self.is_chore(item) and any(other.name.decode() in needs for other in self.items)
+
+    def rank(self, item):
+        return max([item.created, *(it.create_revision for it in self.failures_for(item))]), item.created
+
+    def garbage(self):
+        """Return the keys `needed/` of the jobs that no item and no failure needs."""
+        jobs = [
+            *self.items,
+            *(StoredItem.of(it) for key, it in self.keys.items() if key.startswith(KEYS.failed)),
+        ]
+        needed = {KEYS.needed(name) for job in jobs for name in rules_of(job.value).get("needs", [])}
+        return sorted(key for key in self.keys.keys() - needed if key.startswith(KEYS.needed("")))
+
     def first_of(self, line):
         jobs = [item for item in self.items if line_of(item.value) == line]
+        jobs = [item for item in jobs if item.tries or not (self.is_chore(item) or self.is_blocked(item))]
         started = [item for item in jobs if self.keys[item.key].version > 1 and self.without != "started job"]
         if started:
             return min(started, key=lambda item: (self.joined(item), item.created))
-        undelayed = min((item for item in jobs if not item.due), key=lambda item: item.created, default=None)
+        undelayed = min((item for item in jobs if not item.due), key=self.rank, default=None)
         delayed = min((item for item in jobs if item.due), key=lambda it: (it.due, it.created), default=None)
         return (
             delayed if undelayed is None or (delayed and delayed.due < self.joined(undelayed)) else undelayed
@@ -47,7 +82,7 @@ class Twin:
 
     def choose(self, worker, now, count):
         running = Counter(task_of(item.value) for item in self.items if self.is_running(item))
-        chosen = []
+        chosen, chores = [], []
         for item in self.items:
             task, line = task_of(item.value), line_of(item.value)
             profiles = [self.profiles[worker]] if self.without == "lowest limit" else self.profiles.values()
@@ -58,11 +93,16 @@ class Twin:
                 "concurrency": all(running[task] < limit for limit in limits),
                 "line": line is None or self.first_of(line) == item,
                 "known task": task in self.profiles[worker],
+                "arguments": not self.is_blocked(item),
             }
-            if not self.is_running(item) and all(it or rule == self.without for rule, it in holds.items()):
+            if self.is_running(item):
+                continue
+            if self.is_chore(item) and (holds["due"] or not item.tries):
+                chores += [item.key] * holds["known task"]
+            elif all(it or rule == self.without for rule, it in holds.items()):
                 chosen.append(item.key)
                 running[task] += item.tries < TRIES
-        return chosen[:count]
+        return sorted((chores + chosen)[:count])
 
 
 def play(client, seed, without=None):
@@ -77,18 +117,33 @@ def play(client, seed, without=None):
         twin = Twin(entries, profiles, without)
         running = [item for item in twin.items if twin.is_running(item)]
         match choice(
-            ["put"] * 3 + ["take"] * 4 + ["end", "end", "give back", "join", "join", "leave", "pause"]
+            ["put"] * 3
+            + ["take"] * 4
+            + ["end", "end", "fail", "revive", "give back", "join", "join", "leave", "pause"]
         ):
             case "put":
                 line = choice([{}, {"line": "ann"}, {"line": 'b"ob'}])
-                value = json.dumps({"task": task, **line, "args": [], "kwargs": {}}).encode()
+                needs = [
+                    choice(twin.items[:8]).name.decode()
+                    for _ in range(choice([0, 0, 1, 2]) * bool(twin.items))
+                ]
+                rules = {"rules": {"needs": needs, **choice([{}, {"allow_failures": True}])}} if needs else {}
+                value = json.dumps({"task": task, **line, **rules, "args": [], "kwargs": {}}).encode()
                 item = KEYS.new_item(value, choice([-1, 0, 0]), 0.0, KEYS.prefix_for(value))
                 item = item._replace(due=choice([0.0, 0.0, 2.5, 5.0, 0.0 if line else PARKED]))
-                steps = [("put", item.key, item.record())]
+                steps = [
+                    ("put", item.key, item.record()),
+                    *(("put", KEYS.needed(it), b"") for it in set(needs)),
+                ]
                 steps.append(("put", KEYS.tickets + item.name, struct.pack(">d", number / 100)))
                 client._core.transaction([], steps, [], 30.0)
             case "end" if twin.items:
                 client._core.transaction([], KEYS.removal(choice(running or twin.items)), [], 30.0)
+            case "fail" if running:
+                client._core.transaction([], KEYS.failing(choice(running)), [], 30.0)
+            case "revive" if failures := client.kv.range(KEYS.failed):
+                failure = StoredItem.of(choice(failures))
+                client._core.transaction([], KEYS.revival(failure, KEYS.revived(failure)), [], 30.0)
             case "give back" if running:
                 item = choice(running)._replace(consumer="", due=choice([0.0, 3.5]))
                 client.kv[item.key] = item.record()
@@ -111,12 +166,13 @@ def play(client, seed, without=None):
                 for backlog in (copy, Backlog(KEYS)):
                     backlog.install(entries)
                     chosen, exhausted, _ = backlog.choose(request, {})
-                    assert [item.key for item in sorted([it.item for it in chosen] + exhausted)] == expected
+                    assert sorted(item.key for item in [it.item for it in chosen] + exhausted) == expected
+                    assert backlog.garbage() == twin.garbage()
                     assert backlog.count(now * 10**6, {})[0] == counts
                 assert sum(row[3] for row in counts) == len(running)
                 assert sum(sum(row[1][:4]) for row in counts) == len(twin.items) - len(running)
                 offer = Offer.of(client._core.exchange_items(KEYS.prefix, [], request, 30.0))
-                assert [item.key for item in sorted([*offer.taken, *offer.exhausted])] == expected
+                assert sorted(item.key for item in [*offer.taken, *offer.exhausted]) == expected
                 total += len(offer.taken)
     return total
 

@@ -8,6 +8,7 @@ import coterie
 from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.recipes.queues import survey
 from coterie._cluster.recipes.queues.backlog import PARKED, Layout, StoredItem
+from coterie.tasks._new_jobs import NewJob
 from coterie.tasks._store import JobStore
 from support.waiting import TIMEOUT
 
@@ -80,7 +81,7 @@ def test_an_item_ages_from_the_end_of_its_delay_and_not_while_it_runs(client, ma
 def test_a_job_whose_delay_is_ended_ages_from_then(client, clock):
     store = JobStore("mails", client, 600, {})
     held = KEYS.new_item(b"", 0, 0.0, b"")
-    store.add(held._replace(due=clock[0] + 100))
+    store.enqueue([NewJob(held._replace(due=clock[0] + 100))])
     clock[0] += 10
     store.rewrite_new(held)
     clock[0] += 2

@@ -392,6 +392,10 @@ class Layout:
             steps.append(("put", tickets + key.rpartition(b"/")[2], _TICKET.pack(max(now, due))))
         return steps
 
+    def shared_by(self, item: StoredItem) -> tuple[bytes, bytes, bool]:
+        """Return the header and the ticket of a new item, and whether it has rules, as `Core.add_items` takes them."""
+        return item.header(), _TICKET.pack(max(time.time(), item.due)), not item.key.startswith(self.items)
+
     def revival(self, failure: StoredItem, item: StoredItem) -> list[Step]:
         """Return the steps that replace a failure with an item."""
         job = failure.name.decode()

@@ -5,14 +5,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from coterie._base import simulated
 from coterie._cluster.client.arguments import check_not_applying
 from coterie._cluster.client.contexts_sync import Context
-from coterie._cluster.client.cores import Compare, Step
+from coterie._cluster.client.cores import STEPS_MAX, Compare, Step
 from coterie._cluster.client.leases_sync import NO_LEASES
 from coterie._cluster.client.values import Value
 from coterie._cluster.recipes.queues.backlog import Delay, Layout, StoredItem
 from coterie._cluster.recipes.queues.watches_sync import Consumers, announce
-from coterie.exceptions import RequestError
+from coterie.exceptions import OverloadedError, RequestError, StoppedError
+
+# Each item has two steps: itself and its ticket.
+_TRANSACTION_MAX = STEPS_MAX // 2
 
 
 def check_usable(context: Context) -> None:
@@ -64,6 +68,33 @@ class Producer:
         if succeeded:
             announce(self.siblings, revision)
         return succeeded
+
+    def add_alike(self, items: Sequence[StoredItem]) -> int:
+        """Add items that `Layout.new_items` has built, or the first of them if no member takes so many. Return how many."""
+        context = self._context
+        # A simulated test knows the faults of transactions.
+        if (
+            len(items) > _TRANSACTION_MAX
+            and context.capabilities.has_members
+            and simulated.current.process is None
+        ):
+            start = items[0].key.rindex(b"/") + 1
+            pairs = [(item.key[start:], item.value) for item in items]
+            try:
+                *_, revision = context.core.add_items(
+                    self._keys.prefix, self._keys.shared_by(items[0]), pairs, context.timeout
+                )
+            except (OverloadedError, StoppedError):
+                raise
+            except (
+                RequestError
+            ):  # an earlier format, a role that covers only a part of the queue, or little room
+                pass
+            else:
+                announce(self.siblings, revision)
+                return len(items)
+        self.add([], self._keys.addition(*items[:_TRANSACTION_MAX]))
+        return min(len(items), _TRANSACTION_MAX)
 
     def is_waiting(self, item: StoredItem) -> bool:
         """Return whether an item is waiting for its next try: no consumer holds it, or its consumer is gone."""

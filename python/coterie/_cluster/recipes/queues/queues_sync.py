@@ -194,7 +194,8 @@ class WorkQueue(Uncopied, Closing):
             If an item with this key is already waiting, nothing is added. See "Avoiding duplicates" in :doc:`/objects`.
             The item of a consumer that has died counts as waiting, unless it was on its last try.
         """
-        note_enqueued(self._producer.put(value, priority, delay, key))
+        stored = self._producer.put(value, priority, delay, key)
+        note_enqueued(self._keys, [stored.rpartition(b"/")[2].decode()])
 
     def qsize(self) -> int:
         """Return the number of items, including delayed items and items in progress."""
@@ -305,7 +306,7 @@ class WorkQueue(Uncopied, Closing):
             map(StoredItem.of, self._kv.range(self._keys.failed)), key=lambda it: it.created
         ):
             item = self._keys.revived(failure)
-            note_enqueued(item.key)
+            note_enqueued(self._keys, [item.name.decode()])
             steps = self._keys.revival(failure, item)
             # If several callers retry at once, the condition lets only one of them move the item.
             count += self._producer.add([unchanged(failure)], steps)

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-#: Each is called with the keys of items. Only their queues and their names need be exact.
-enqueue_listeners: list[Callable[[Sequence[bytes]], None]] = []
+from coterie._cluster.recipes.queues.backlog import Layout
+
+#: Each is called with the keys of a queue, and the names of some of its items.
+enqueue_listeners: list[Callable[[Layout, Sequence[str]], None]] = []
 
 
-def note_enqueued(*keys: bytes) -> None:
+def note_enqueued(keys: Layout, names: Sequence[str]) -> None:
     """Tell the listeners of jobs that this process has enqueued."""
     for listener in enqueue_listeners.copy():
-        listener(keys)
+        listener(keys, names)

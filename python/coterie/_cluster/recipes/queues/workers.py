@@ -11,7 +11,7 @@ from coterie._cluster.recipes.queues.items import mark_ended, stored_item_of
 from coterie._cluster.recipes.queues.queues_sync import WorkItem, WorkQueue, consumer_of, queue_of
 from coterie._cluster.recipes.queues.scheduling import Chosen, Offer, Profile
 
-#: The most items that one request finishes, and the most that it takes.
+#: The most items that one request adds, finishes or takes.
 BATCH_MAX = 1024
 
 #: An item that is done, and the keys to store when it is removed, each with its value and its lifetime.
@@ -63,6 +63,12 @@ class BatchTaker:
     def _items_of(self, offer: Offer) -> list[WorkItem]:
         self._empty = offer if offer.is_empty else None
         return [WorkItem(self._consumer, item) for item in offer.taken]
+
+
+def take_nothing(queue: WorkQueue) -> None:
+    """Do what a take does besides taking: learn where the scheduler runs, and delete the keys that no job needs."""
+    consumer = consumer_of(queue)
+    consumer.chooser.take(consumer.join(), 0, consumer.watch, isolates=False)
 
 
 def take_exactly(queue: WorkQueue, chosen: Chosen) -> WorkItem | None:
