@@ -75,7 +75,7 @@ _EXPIRING = "record", "result", "dropped", "canceled", "moved", "history"
 _SCAN_MIN = 16
 _SCAN_SHARE = 1 / 8
 # How many keys an eviction reads at once.
-_PAGE = 128
+_PAGE = 1024
 
 
 class UnknownTaskError(Exception):

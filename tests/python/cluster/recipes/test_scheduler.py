@@ -105,6 +105,33 @@ class Twin:
         return sorted((chores + chosen)[:count])
 
 
+def put(client, choice, task, twin, time):
+    """Add a random job."""
+    line = choice([{}, {"line": "ann"}, {"line": 'b"ob'}])
+    needs = [choice(twin.items[:8]).name.decode() for _ in range(choice([0, 0, 1, 2]) * bool(twin.items))]
+    rules = {"rules": {"needs": needs, **choice([{}, {"allow_failures": True}])}} if needs else {}
+    value = json.dumps({"task": task, **line, **rules, "args": [], "kwargs": {}}).encode()
+    item = KEYS.new_item(value, choice([-1, 0, 0]), 0.0, KEYS.prefix_for(value))
+    item = item._replace(due=choice([0.0, 0.0, 2.5, 5.0, 0.0 if line else PARKED]))
+    steps = [
+        ("put", item.key, item.record()),
+        *(("put", KEYS.needed(it), b"") for it in set(needs)),
+    ]
+    steps.append(("put", KEYS.tickets + item.name, struct.pack(">d", time)))
+    client._core.transaction([], steps, [], 30.0)
+
+
+def compare_copies(copy, entries, request, answers):
+    """Check a copy that has followed all changes, and a new one."""
+    expected, garbage, counts = answers
+    for backlog in (copy, Backlog(KEYS)):
+        backlog.install(entries)
+        chosen, exhausted, _ = backlog.choose(request, {})
+        assert sorted(item.key for item in [it.item for it in chosen] + exhausted) == expected
+        assert backlog.garbage() == garbage
+        assert backlog.count(request[2], {})[0] == counts
+
+
 def play(client, seed, without=None):
     """Change a queue at random, and compare each take with the twin's. Return how many jobs were taken."""
     choice = random.Random(seed).choice
@@ -119,31 +146,29 @@ def play(client, seed, without=None):
         match choice(
             ["put"] * 3
             + ["take"] * 4
-            + ["end", "end", "fail", "revive", "give back", "join", "join", "leave", "pause"]
+            + [
+                "end",
+                "end",
+                "fail or revive",
+                "fail or revive",
+                "give back",
+                "join",
+                "join",
+                "leave",
+                "pause",
+            ]
         ):
             case "put":
-                line = choice([{}, {"line": "ann"}, {"line": 'b"ob'}])
-                needs = [
-                    choice(twin.items[:8]).name.decode()
-                    for _ in range(choice([0, 0, 1, 2]) * bool(twin.items))
-                ]
-                rules = {"rules": {"needs": needs, **choice([{}, {"allow_failures": True}])}} if needs else {}
-                value = json.dumps({"task": task, **line, **rules, "args": [], "kwargs": {}}).encode()
-                item = KEYS.new_item(value, choice([-1, 0, 0]), 0.0, KEYS.prefix_for(value))
-                item = item._replace(due=choice([0.0, 0.0, 2.5, 5.0, 0.0 if line else PARKED]))
-                steps = [
-                    ("put", item.key, item.record()),
-                    *(("put", KEYS.needed(it), b"") for it in set(needs)),
-                ]
-                steps.append(("put", KEYS.tickets + item.name, struct.pack(">d", number / 100)))
-                client._core.transaction([], steps, [], 30.0)
+                put(client, choice, task, twin, number / 100)
             case "end" if twin.items:
                 client._core.transaction([], KEYS.removal(choice(running or twin.items)), [], 30.0)
-            case "fail" if running:
-                client._core.transaction([], KEYS.failing(choice(running)), [], 30.0)
-            case "revive" if failures := client.kv.range(KEYS.failed):
-                failure = StoredItem.of(choice(failures))
-                client._core.transaction([], KEYS.revival(failure, KEYS.revived(failure)), [], 30.0)
+            case "fail or revive":
+                failures = [*map(StoredItem.of, client.kv.range(KEYS.failed))]
+                changes = [
+                    *map(KEYS.failing, running),
+                    *(KEYS.revival(it, KEYS.revived(it)) for it in failures),
+                ]
+                client._core.transaction([], choice(changes or [[]]), [], 30.0)
             case "give back" if running:
                 item = choice(running)._replace(consumer="", due=choice([0.0, 3.5]))
                 client.kv[item.key] = item.record()
@@ -163,12 +188,7 @@ def play(client, seed, without=None):
                 request = worker, count, now * 10**6, 0, TRIES, False, False, b""
                 expected = twin.choose(worker, now, count)
                 counts = client._core.count_tasks(KEYS.prefix, now * 10**6, 30.0)
-                for backlog in (copy, Backlog(KEYS)):
-                    backlog.install(entries)
-                    chosen, exhausted, _ = backlog.choose(request, {})
-                    assert sorted(item.key for item in [it.item for it in chosen] + exhausted) == expected
-                    assert backlog.garbage() == twin.garbage()
-                    assert backlog.count(now * 10**6, {})[0] == counts
+                compare_copies(copy, entries, request, (expected, twin.garbage(), counts))
                 assert sum(row[3] for row in counts) == len(running)
                 assert sum(sum(row[1][:4]) for row in counts) == len(twin.items) - len(running)
                 offer = Offer.of(client._core.exchange_items(KEYS.prefix, [], request, 30.0))
