@@ -246,7 +246,8 @@ impl WorkScheduler {
     }
 
     fn has_last_try(&self, request: &TakeRequest) -> bool {
-        self.held_by(&request.consumer).any(|path| u64::from(self.items[path].tries) >= request.tries)
+        self.held_by(&request.consumer)
+            .any(|path| self.items.get(path).is_some_and(|item| u64::from(item.tries) >= request.tries))
     }
 }
 

@@ -77,7 +77,7 @@ impl WorkScheduler {
         let mut links = JobLinks { waits_for_itself: self.waits_for_itself(name), ..JobLinks::default() };
         for path in self.graph.nodes.get(name).into_iter().flat_map(|node| &node.sources) {
             let name = keys::name_of(path).to_vec().into();
-            if self.items.contains_key(path) {
+            if self.items.get(path).is_some() {
                 links.dependents.push(name);
                 continue;
             }
@@ -163,7 +163,7 @@ impl WorkScheduler {
             toggle(&mut self.graph.garbage, path.clone(), new.has_outlived(path));
         }
         let dependents: Vec<Path> =
-            node.sources.iter().filter(|path| self.items.contains_key(*path)).cloned().collect();
+            node.sources.iter().filter(|path| self.items.get(path).is_some()).cloned().collect();
         for path in &dependents {
             self.change_line(path, false);
         }

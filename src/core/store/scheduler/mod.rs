@@ -31,6 +31,7 @@ mod graph;
 pub(super) mod keys;
 mod limits;
 mod lines;
+mod lookup;
 mod messages;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,6 +48,7 @@ use graph::Graph;
 use keys::{JobHead, KeyKind, Returned, Rules, Ticket};
 use limits::Limits;
 use lines::Line;
+use lookup::Lookup;
 
 /// The key of an item, without the queue's prefix.
 type Path = Arc<[u8]>;
@@ -71,9 +73,9 @@ pub struct QueueKey<'a> {
 /// The index of one queue; it decides which items may start.
 #[derive(Clone, Debug, Default)]
 pub struct WorkScheduler {
-    items: BTreeMap<Path, Item>,
+    items: Lookup<Item>,
     /// By the names of their items.
-    tickets: BTreeMap<Box<[u8]>, Ticket>,
+    tickets: Lookup<Ticket>,
     /// The task of each failed item, and the revision of its failure.
     failures: BTreeMap<Path, (Arc<str>, Revision)>,
     graph: Graph,
@@ -237,7 +239,7 @@ impl WorkScheduler {
         match ticket {
             Some(ticket) => self.tickets.insert(name.into(), ticket),
             None => self.tickets.remove(name),
-        };
+        }
         for path in &paths {
             self.change_line(path, true);
         }
