@@ -76,7 +76,7 @@ _EXPIRING = "record", "result", "dropped", "canceled", "moved", "history"
 _SCAN_MIN = 16
 _SCAN_SHARE = 1 / 8
 # How many keys an eviction reads at once.
-_PAGE = 128
+_PAGE = 1024
 
 
 class UnknownTaskError(Exception):
@@ -385,14 +385,14 @@ class JobStore:
         return [*map({entry.key: entry.value for entry in kv.range(prefix)}.get, keys)]
 
     def enqueue(self, jobs: Sequence[NewJob]) -> list[str]:
-        """Add a batch of jobs, and return their ids."""
+        """Do as `Enqueuer.add` does, if the store has room."""
         if self.forward is not None:
             return list(self.forward("enqueue", jobs))
         producer = self.producer()
         producer.check_usable()
         self.reserve(self.size_of_jobs([job.item for job in jobs]))
         ids = Enqueuer(context_of(self.client), self, producer).add(jobs)
-        note_enqueued(*[self.keys.items + id.encode() for id in ids])
+        note_enqueued(self.keys, ids)
         return ids
 
     def size_of_jobs(self, items: Sequence[StoredItem]) -> int:
