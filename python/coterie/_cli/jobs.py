@@ -179,7 +179,7 @@ def _change(jobs: Iterable[tuple[JobStore, JobRow]], ids: list[str], args: argpa
     for store, row in jobs:
         name = row["id"].rpartition("-")[2]
         if name in given or not ids:
-            (changed if _change_job(store, name, args) else kept).append(given.get(name, row["id"]))
+            (changed if _change_job(store, name, args) else kept).append(given.get(name) or row["id"])
     verb = "discarded" if args.retry is None else "retried"
     print(json.dumps(changed) if args.json else f"{verb} {counted(len(changed), 'job')}")
     if kept and args.status == "running":
