@@ -896,11 +896,12 @@ def set_up_bench(shell: Shell) -> None:
     """Install the peers of the benchmarks into .venv-servers."""
     set_up_servers(shell)
     shell.run("scripts/proxy-tools.sh true")
-    # These get a directory of their own, because arq needs an older client of Redis than Coterie does.
-    install = (
-        "python -m pip install --quiet --upgrade --requirement benches/task_apps/requirements.txt --target"
-    )
-    shell.run(install, Path(shell.environment.directory, "task-peers"), env={"PIP_CONSTRAINT": None})
+    # These get directories of their own, because arq needs an older client of Redis than Coterie and Celery do.
+    for name, directory in [("requirements", "task-peers"), ("requirements-celery", "task-peers/for-celery")]:
+        install = (
+            f"python -m pip install --quiet --upgrade --requirement benches/task_apps/{name}.txt --target"
+        )
+        shell.run(install, Path(shell.environment.directory, directory), env={"PIP_CONSTRAINT": None})
 
 
 @check(SERVERS, after=["set-up-bench"])

@@ -36,6 +36,7 @@ TABLES = {
     "objects": "bench_objects.py",
     "tasks": "bench_tasks.py",
     "backlogs": "bench_backlogs.py",
+    "graphs": "bench_graphs.py",
     "rate limits": "bench_rate_limits.py",
     "local": "bench_local.py",
     "backends": "bench_backends.py",
