@@ -80,6 +80,7 @@ def main() -> None:
             with running(contestant):
                 for graph in contestant.graphs:
                     seconds = time_graph(contestant.module, graph, sizes[shape_of(graph)])
+                    print(f"{name}, {graph}: {seconds:.3f} s", flush=True)
                     times[name, graph if name in OURS else shape_of(graph)].append(seconds)
     for graph, title in TITLES.items():
         for name in OURS:

@@ -15,8 +15,13 @@ total = app.task(graph_jobs.total)
 
 
 def chain(count: int) -> int:
-    return celery.chain(increment.s(0), *(increment.s() for _ in range(count - 1))).delay().get()
+    return run(celery.chain(increment.s(0), *(increment.s() for _ in range(count - 1))))
 
 
 def join(count: int) -> int:
-    return celery.chord([square.s(number) for number in range(count)], total.s()).delay().get()
+    return run(celery.chord([square.s(number) for number in range(count)], total.s()))
+
+
+def run(graph: celery.Signature) -> int:
+    # By default, the caller looks at all earlier jobs whenever one ends, which takes quadratic time.
+    return graph.delay().get(follow_parents=False)

@@ -107,6 +107,9 @@ EXERCISES = {
             )
         ]
     ],
+    "19_graphs_of_jobs": [
+        [(edit("sent.cancel()", "billed.cancel()"), "charge: done, invoice: canceled, email: canceled")]
+    ],
 }
 
 
