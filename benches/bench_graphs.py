@@ -43,6 +43,8 @@ class Contestant(NamedTuple):
 
 
 SLOTS = 8
+#: A peer's graph that has taken so many seconds is left out of later rounds.
+SLOW = 10
 #: The title of each of our graphs.
 TITLES = {
     "chain": "a chain of {chain:,}",
@@ -79,9 +81,10 @@ def main() -> None:
         for name, contestant in (peers | OURS).items():
             with running(contestant):
                 for graph in contestant.graphs:
-                    seconds = time_graph(contestant.module, graph, sizes[shape_of(graph)])
-                    print(f"{name}, {graph}: {seconds:.3f} s", flush=True)
-                    times[name, graph if name in OURS else shape_of(graph)].append(seconds)
+                    measured = times[name, graph if name in OURS else shape_of(graph)]
+                    if name in OURS or max(measured, default=0) < SLOW:
+                        measured.append(time_graph(contestant.module, graph, sizes[shape_of(graph)]))
+                        print(f"{name}, {graph}: {measured[-1]:.3f} s", flush=True)
     for graph, title in TITLES.items():
         for name in OURS:
             theirs = {peer: times[peer, shape_of(graph)] for peer in peers}
