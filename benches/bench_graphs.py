@@ -18,12 +18,14 @@ import os
 import subprocess
 import sys
 import tempfile
+import time
 from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
+from bench_backlogs import cpu_of_children
 from bench_kit import postgres_server, redis_server
 from bench_tasks import DIRECTORIES, worker
 from figures import record
@@ -132,7 +134,19 @@ def running(contestant: Contestant) -> Iterator[None]:
         os.environ.update(PYTHONPATH=os.pathsep.join([peers, apps]), BENCH_SLOTS=str(SLOTS))
         if contestant.worker:
             stack.enter_context(worker(contestant.worker, SLOTS))
+            time_graph(contestant.module, "join", 4 * SLOTS)
+            await_idle_worker()
         yield
+
+
+def await_idle_worker() -> None:
+    """Wait until the worker's processes use almost no CPU. Its first jobs may end before all of them have started."""
+    for _ in range(100):
+        before = cpu_of_children()
+        time.sleep(0.2)
+        if cpu_of_children() - before < 0.03:
+            return
+    sys.exit("the worker is busy, although it has no jobs")
 
 
 if __name__ == "__main__":

@@ -27,7 +27,7 @@ def total(numbers: list[int]) -> int:
 
 
 def time_graph(graph: Callable[[int], int], count: int) -> None:
-    """Print a graph's result and its seconds. A small one comes first, so that all processes are ready and connected."""
+    """Print a graph's result and its seconds. A small one comes first, so that the caller is connected."""
     graph(4 * SLOTS)
     start = time.perf_counter()
     result = graph(count)
