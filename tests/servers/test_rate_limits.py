@@ -11,6 +11,7 @@ import pytest
 
 import coterie
 import coterie.aio
+from support.cluster.rate_limits import check_looks
 from support.waiting import eventually
 
 
@@ -22,6 +23,11 @@ def test_clients_of_etcd_take_exactly_the_limit(servers):
         decisions = list(threads.map(lambda limit: limit.try_acquire("ann"), limits * 15))
     assert sorted(each.remaining for each in decisions if each) == list(range(25))
     assert all(500 < each.retry_after <= 606 for each in decisions if not each)
+
+
+def test_a_look_on_etcd_says_whether_one_unit_would_pass(servers):
+    with coterie.connect(servers("etcd").url) as client:
+        check_looks(client, "looks")
 
 
 def test_tasks_wait_for_their_turns_on_etcd_and_leave_nothing_behind(servers):

@@ -25,7 +25,7 @@ from coterie._cluster.client.locks_async import why_unanswered
 from coterie._cluster.client.tasks import sleep
 from coterie._cluster.client.values import Key
 from coterie._cluster.recipes.copies import Uncopied
-from coterie._cluster.recipes.rates import Rate, RateDecision, decision_of
+from coterie._cluster.recipes.rates import UNLIMITED, Rate, RateDecision, decision_of
 from coterie.exceptions import CoterieError, LockTimeoutError, OverloadedError, RequestError
 
 # Seconds by which the marker outlasts its waiter's sleep: the time to wake up, ask, and pass the lock on.
@@ -34,14 +34,16 @@ _MARKER_SLACK = 0.25
 _SLEEP_MAX = 10.0
 # The bounds of the longest pause after a failed compare-and-swap, in seconds.
 _BACKOFF_MIN, _BACKOFF_MAX = 0.005, 0.2
+# The bytes that members store before a state; see `src/core/store/rate_keys.rs`.
+_HEADER_BYTES = 21
 
 
 @public("coterie.aio")
 class RateLimit(Uncopied):
     """Lets at most `n` units pass in any `per` seconds, for each key. Created by `coterie.aio.Client.rate_limit`.
 
-    Each method takes a `key`, such as a user's name, and a `cost`, which is the number of units. A cost of 0 only
-    looks, and a cost above `n` raises `ConfigError`. Units are never given back. `async with` is the same as `acquire`.
+    Each method takes a `key`, such as a user's name, and a `cost`, which is the number of units. A cost above `n`
+    raises `ConfigError`. Units are never given back. `async with` is the same as `acquire`.
 
     Examples
     --------
@@ -66,14 +68,22 @@ class RateLimit(Uncopied):
 
     @alters_data
     async def try_acquire(self, key: Key = "", cost: int = 1) -> RateDecision:
-        """Take `cost` units if the limit allows it now, even if others are waiting. A refusal takes nothing."""
-        return await decide(self._context, self._state_key(key), self._rate, self._checked_cost(cost))
+        """Take `cost` units if the limit allows it now, even if others are waiting. A refusal takes nothing.
+
+        A cost of 0 only looks: the decision says whether one unit would pass, and otherwise how long to wait for it.
+        Parallel callers can all pass a look, so take a unit before the work that you want to limit.
+        """
+        if units := self._checked_cost(cost):
+            return await decide(self._context, self._state_key(key), self._rate, units)
+        return await look(self._context, self._state_key(key), self._rate)
 
     @alters_data
     async def acquire(
         self, key: Key = "", cost: int = 1, timeout: float | timedelta | None = None
     ) -> RateDecision:
         """Wait until `cost` units may pass, and take them. Callers that must wait are served in order.
+
+        A cost of 0 passes at once.
 
         Raises
         ------
@@ -83,8 +93,9 @@ class RateLimit(Uncopied):
         wait = wait_timeout(timeout)
         end = inf if wait is None else time.monotonic() + wait
         marker = f"{self._state_key(key)}/waiting"
-        may_ask = self._checked_cost(cost) == 0 or await self._context.kv.get(marker) is None
-        if may_ask and (decision := await self.try_acquire(key, cost)):
+        if self._checked_cost(cost) == 0:
+            return await decide(self._context, self._state_key(key), self._rate, 0)
+        if await self._context.kv.get(marker) is None and (decision := await self.try_acquire(key, cost)):
             return decision
         line = self._context.lock(marker)
         while await line.acquire(timeout=None if wait is None else max(0.0, end - time.monotonic())):
@@ -153,8 +164,22 @@ def check_backend(context: Context) -> None:
         )
 
 
+async def look(context: Context, key: str, rate: Rate) -> RateDecision:
+    """Return whether one unit would pass, and take nothing."""
+    count = await decide(context, key, rate._replace(n=UNLIMITED), 0)
+    used, wait = UNLIMITED - count.remaining, count.reset_after
+    if used < rate.n:
+        return RateDecision(True, rate.n - used, 0.0, count.reset_after)
+    # After a limit with a higher `n`, more than the oldest units must stop counting. Only the state tells when.
+    if used > rate.n and (value := await context.kv.get(key)):
+        state = value[_HEADER_BYTES:] if context.capabilities.has_members else value
+        oldest, needed = (_coterie.rate_decide(state, rate._replace(n=n), 1, 0)[0] for n in (used, rate.n))
+        wait += decision_of(*needed).retry_after - decision_of(*oldest).retry_after
+    return RateDecision(False, 0, wait, count.reset_after)
+
+
 async def decide(context: Context, key: str, rate: Rate, cost: int) -> RateDecision:
-    """Take `cost` units from the state in `key`, if `rate` allows it."""
+    """Take `cost` units from the state in `key`, if `rate` allows it. A cost of 0 always passes."""
     if context.capabilities.has_members:
         return decision_of(*await context.core.limit_rate(key, rate, cost, context.timeout))
     end = time.monotonic() + context.timeout

@@ -8,11 +8,8 @@ from coterie._cluster.client.arguments import whole_number
 from coterie._cluster.client.contexts_async import BaseClient, context_of
 from coterie._cluster.client.keys import prefix_of
 from coterie._cluster.recipes.rate_limits_async import check_backend, decide
-from coterie._cluster.recipes.rates import Rate, RateDecision
+from coterie._cluster.recipes.rates import UNLIMITED, Rate, RateDecision
 from coterie.exceptions import CoterieError
-
-# `limits` does not tell a storage the limit of a fixed window. It compares the count itself.
-_UNLIMITED = 1 << 62
 
 
 class RateStorage:
@@ -32,12 +29,13 @@ class RateStorage:
 
     async def incr(self, key: str, expiry: int, amount: int = 1) -> int:
         """Add to the count of a fixed window of `expiry` seconds, and return the count."""
-        decision = await self._decide(key, Rate(_UNLIMITED, round(expiry * 1000), fixed_window=True), amount)
-        return _UNLIMITED - decision.remaining
+        # `limits` does not tell a storage the limit of a fixed window. It compares the count itself.
+        decision = await self._decide(key, Rate(UNLIMITED, round(expiry * 1000), fixed_window=True), amount)
+        return UNLIMITED - decision.remaining
 
     async def get(self, key: str) -> int:
         """Return the count of a fixed window."""
-        return _UNLIMITED - (await self._look(key)).remaining
+        return UNLIMITED - (await self._look(key)).remaining
 
     async def get_expiry(self, key: str) -> float:
         """Return the Unix time at which a fixed window ends."""
@@ -50,7 +48,7 @@ class RateStorage:
     async def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:  # noqa: ARG002 - the interface of `limits`
         """Return the Unix time of the oldest entry in a moving window, and the number of entries."""
         decision = await self._look(key)
-        count = _UNLIMITED - decision.remaining
+        count = UNLIMITED - decision.remaining
         return time.time() + (decision.reset_after - expiry if count else 0), count
 
     async def check(self) -> bool:
@@ -74,7 +72,7 @@ class RateStorage:
 
     async def _look(self, key: str) -> RateDecision:
         # The state records when its units stop counting, so the period does not matter here.
-        return await self._decide(key, Rate(_UNLIMITED, 1), 0)
+        return await self._decide(key, Rate(UNLIMITED, 1), 0)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of {self.storage!r}>"

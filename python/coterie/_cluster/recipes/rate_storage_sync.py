@@ -9,11 +9,8 @@ from coterie._cluster.client.arguments import whole_number
 from coterie._cluster.client.contexts_sync import BaseClient, context_of
 from coterie._cluster.client.keys import prefix_of
 from coterie._cluster.recipes.rate_limits_sync import check_backend, decide
-from coterie._cluster.recipes.rates import Rate, RateDecision
+from coterie._cluster.recipes.rates import UNLIMITED, Rate, RateDecision
 from coterie.exceptions import CoterieError
-
-# `limits` does not tell a storage the limit of a fixed window. It compares the count itself.
-_UNLIMITED = 1 << 62
 
 
 class RateStorage:
@@ -33,12 +30,13 @@ class RateStorage:
 
     def incr(self, key: str, expiry: int, amount: int = 1) -> int:
         """Add to the count of a fixed window of `expiry` seconds, and return the count."""
-        decision = self._decide(key, Rate(_UNLIMITED, round(expiry * 1000), fixed_window=True), amount)
-        return _UNLIMITED - decision.remaining
+        # `limits` does not tell a storage the limit of a fixed window. It compares the count itself.
+        decision = self._decide(key, Rate(UNLIMITED, round(expiry * 1000), fixed_window=True), amount)
+        return UNLIMITED - decision.remaining
 
     def get(self, key: str) -> int:
         """Return the count of a fixed window."""
-        return _UNLIMITED - self._look(key).remaining
+        return UNLIMITED - self._look(key).remaining
 
     def get_expiry(self, key: str) -> float:
         """Return the Unix time at which a fixed window ends."""
@@ -51,7 +49,7 @@ class RateStorage:
     def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:  # noqa: ARG002 - the interface of `limits`
         """Return the Unix time of the oldest entry in a moving window, and the number of entries."""
         decision = self._look(key)
-        count = _UNLIMITED - decision.remaining
+        count = UNLIMITED - decision.remaining
         return time.time() + (decision.reset_after - expiry if count else 0), count
 
     def check(self) -> bool:
@@ -75,7 +73,7 @@ class RateStorage:
 
     def _look(self, key: str) -> RateDecision:
         # The state records when its units stop counting, so the period does not matter here.
-        return self._decide(key, Rate(_UNLIMITED, 1), 0)
+        return self._decide(key, Rate(UNLIMITED, 1), 0)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of {self.storage!r}>"

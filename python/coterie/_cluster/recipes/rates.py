@@ -9,6 +9,9 @@ from typing import NamedTuple
 from coterie._base.exports import public
 from coterie._cluster.client.keys import prefix_of
 
+#: An `n` that is never reached, so that a decision tells how many units count.
+UNLIMITED = 1 << 62
+
 
 class Rate(NamedTuple):
     """At most `n` units in `per` milliseconds."""
@@ -36,7 +39,7 @@ class RateDecision:
     Attributes
     ----------
     allowed : bool
-        Whether the request has passed.
+        Whether the request has passed. For `RateLimit.try_acquire` with a cost of 0: whether one unit would pass.
     remaining : int
         How many more units may pass now.
     retry_after : float

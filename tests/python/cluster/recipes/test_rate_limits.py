@@ -12,6 +12,7 @@ import pytest
 
 import coterie
 import coterie.aio
+from support.cluster.rate_limits import check_looks
 from support.waiting import eventually
 
 
@@ -46,6 +47,18 @@ def test_a_refusal_and_a_cost_of_zero_write_nothing(connect):
     assert not limit.try_acquire()
     assert limit.acquire(cost=0).remaining == 0
     assert client.status().revision == revision
+
+
+@pytest.mark.slow
+def test_a_look_says_whether_one_unit_would_pass(backend, name):
+    with coterie.connect(backend.url, **backend.settings) as client:
+        check_looks(client, name)
+
+
+@pytest.mark.slow
+def test_a_look_tells_the_truth_on_a_member_of_format_10(tmp_path):
+    with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path, format_version=10) as member:
+        check_looks(member, "x")
 
 
 def test_another_n_shares_the_count_and_another_period_does_not(connect):
