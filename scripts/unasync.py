@@ -51,7 +51,7 @@ RULES = [
     (r"\(await ((?:[^()]|\([^()]*\))+)\)\.", r"\1."),
     (r"\bawait ", ""),
     (r"__a(enter|exit|iter|next)__", r"__\1__"),
-    (r"\b(Stop)?Async(Iterat)", r"\1\2"),
+    (r"\b(Stop|Abstract)?Async(Iterat|ContextManager)", r"\1\2"),
 ]
 
 

@@ -11,7 +11,7 @@ import pytest
 
 import coterie
 import coterie.aio
-from support.cluster.rate_limits import check_looks
+from support.cluster.rate_limits import check_forgetting, check_gathered_callers, check_looks
 from support.waiting import eventually
 
 
@@ -28,6 +28,23 @@ def test_clients_of_etcd_take_exactly_the_limit(servers):
 def test_a_look_on_etcd_says_whether_one_unit_would_pass(servers):
     with coterie.connect(servers("etcd").url) as client:
         check_looks(client, "looks")
+
+
+def test_a_key_and_a_whole_limit_can_be_forgotten_on_etcd(servers):
+    with coterie.connect(servers("etcd").url) as client:
+        check_forgetting(client, "forgets")
+
+
+@pytest.mark.ci
+def test_the_tasks_of_one_client_do_not_compete_on_etcd(servers):
+    asyncio.run(check_gathered_callers(servers("etcd").url, "gathers"))
+
+
+def test_the_threads_of_one_client_do_not_compete_on_etcd(servers):
+    with coterie.connect(servers("etcd").url) as client, ThreadPoolExecutor(100) as threads:
+        limit = client.rate_limit("threads", 1000, per=600)
+        decisions = list(threads.map(lambda take: take(), [limit.try_acquire, limit.acquire] * 200))
+    assert sorted(each.remaining for each in decisions) == list(range(600, 1000))
 
 
 def test_tasks_wait_for_their_turns_on_etcd_and_leave_nothing_behind(servers):

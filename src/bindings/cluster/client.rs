@@ -353,18 +353,29 @@ impl ClientCore {
     }
 
     /// Ask the limit ``(n, per, fixed_window)`` for ``cost`` units, and return ``(allowed, remaining, retry_after,
-    /// reset_after)``. All times are in milliseconds.
+    /// reset_after)``. These times are in milliseconds. ``expects_room`` saves the read that lets a refusal write nothing.
+    /// The call raises after ``patience`` seconds if no member answers at all.
     fn limit_rate(
         &self,
         key: &Arg<'_>,
         limit: (u64, u64, bool),
         cost: u64,
+        expects_room: bool,
+        patience: Option<f64>,
         how: CallMode<'_>,
     ) -> PyResult<Py<PyAny>> {
+        let client = self.usable()?;
         let (n, per, fixed_window) = limit;
-        let command =
-            StoreCommand::RateLimit { key: text(key)?, limit: RateLimit { n, per, fixed_window }, cost };
-        self.command(how, &command, convert::rate_decision)
+        let request = (text(key)?, RateLimit { n, per, fixed_window }, cost);
+        call(how.py, Some(client), how.to, convert::rate_decision, |waiter| {
+            let done = |answer| waiter.finish(answer);
+            match patience.map(duration) {
+                Some(patience) => {
+                    client.limit_rate(request, expects_room, how.timeout, client.unless_down(patience, done))
+                }
+                None => client.limit_rate(request, expects_room, how.timeout, done),
+            }
+        })
     }
 
     /// Let a key expire after ``ttl`` seconds, or never, and return whether it exists.
@@ -543,6 +554,14 @@ impl ClientCore {
     /// Return the status of the member to which this client is connected.
     fn member_status(&self, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
         self.ask(how, MemberRequest::Status)
+    }
+
+    /// Wait until any member answers, even one without a leader.
+    fn ping(&self, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
+        let client = self.usable()?;
+        call(how.py, Some(client), how.to, convert::nothing, |waiter| {
+            client.ping(how.timeout, |answer| waiter.finish(answer));
+        })
     }
 
     /// Return the connected member's health report as JSON, with its log records from number `first` on.

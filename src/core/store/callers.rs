@@ -178,6 +178,7 @@ impl Store {
             StoreQuery::Tasks { queue, .. } => {
                 require(user.read.cover(&KeyRange::prefix(queue.clone())), Right::Read, queue)
             }
+            StoreQuery::RateLimit { key, .. } => check_reading(user, &KeyRange::One(key.clone())),
             StoreQuery::Lease(lease) => self.check_lease(self.served.id, *lease),
             // Only administrators may list the leases, because the list includes the leases of other users.
             StoreQuery::Leases => require(false, Right::Administer, &Bytes::new()),

@@ -375,6 +375,7 @@ impl Store {
             StoreQuery::Tasks { queue, now } => {
                 Ok(CommandOutcome::Tasks(self.count_tasks_by_scan(queue, *now)))
             }
+            StoreQuery::RateLimit { key, limit, cost, now } => self.preview_rate(key, *limit, *cost, *now),
             StoreQuery::Identity => Ok(CommandOutcome::Identity(self.identity)),
             StoreQuery::ClockLead => Ok(CommandOutcome::ClockLead(self.clock_lead() as u64)),
             StoreQuery::UndatedTime => Ok(CommandOutcome::UndatedTime(self.deadlines.clock.undated_time())),

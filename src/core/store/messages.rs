@@ -508,6 +508,19 @@ pub enum StoreQuery {
         /// The caller's time, in microseconds since 1970.
         now: u64,
     },
+    /// What [`StoreCommand::RateLimit`] would answer, without taking anything. Members up to 0.10.0 refuse it as
+    /// malformed, and so does a member that has not [set the time](StoreQuery::set_time).
+    #[tag(12)]
+    RateLimit {
+        /// The key that holds the state.
+        key: Bytes,
+        /// The limit.
+        limit: RateLimit,
+        /// The number of units.
+        cost: u64,
+        /// The time of the members' wall clocks, or 0. The log's own time stands still while nothing is written.
+        now: Milliseconds,
+    },
 }
 
 /// The kind of lock that a lease is queued for.
@@ -942,6 +955,18 @@ impl KeyEvent {
     pub fn weight(&self) -> usize {
         let entries = std::iter::once(&self.entry).chain(&self.previous);
         entries.map(|entry| size_of::<Self>() + entry.key.len() + entry.value.len()).sum()
+    }
+}
+
+impl StoreQuery {
+    /// Sets `now` in an encoded `RateLimit`, so that no client's clock matters.
+    pub fn set_time(query: &mut Bytes, time: impl FnOnce() -> Milliseconds) {
+        if matches!(query[..], [12, ..])
+            && let Ok(Self::RateLimit { key, limit, cost, .. }) =
+                Self::from_bytes(query.clone(), super::VERSION)
+        {
+            *query = Self::RateLimit { key, limit, cost, now: time() }.to_bytes();
+        }
     }
 }
 

@@ -17,7 +17,8 @@ use super::deadlines::field_of;
 use super::leases::LEASE_WEIGHT;
 use super::order::KeyId;
 use super::{
-    CommandOutcome, Milliseconds, Put, RateDecision, RateError, RateLimit, Refusable, Store, StoreRefusal,
+    CommandOutcome, Milliseconds, Put, RATE_LIMITS_FROM, RateDecision, RateError, RateLimit, Refusable,
+    Store, StoreRefusal,
 };
 
 /// The first bytes of a value. No UTF-8 text starts with them.
@@ -63,9 +64,37 @@ impl Store {
         Ok(CommandOutcome::RateLimit(decision))
     }
 
+    /// Answers [`StoreQuery::RateLimit`](super::StoreQuery::RateLimit).
+    pub(super) fn preview_rate(
+        &self,
+        key: &bytes::Bytes,
+        limit: RateLimit,
+        cost: u64,
+        now: Milliseconds,
+    ) -> Refusable {
+        if now == 0 || self.semantics() < RATE_LIMITS_FROM {
+            return Err(StoreRefusal::Malformed);
+        }
+        let mut clock = self.deadlines.clock;
+        clock.follow(now, self.semantics());
+        let delay = clock.time() - self.deadlines.clock.time();
+        Ok(CommandOutcome::RateLimit(self.decide_rate_after(delay, key, limit, cost)?.0))
+    }
+
     /// Decides whether `cost` units may pass, and returns what has to be stored if any do.
     pub(super) fn decide_rate(
         &self,
+        key: &bytes::Bytes,
+        limit: RateLimit,
+        cost: u64,
+    ) -> Refusable<(RateDecision, Option<RateWrite>)> {
+        self.decide_rate_after(0, key, limit, cost)
+    }
+
+    /// Decides as if the time of the log had advanced by `delay`.
+    fn decide_rate_after(
+        &self,
+        delay: Milliseconds,
         key: &bytes::Bytes,
         limit: RateLimit,
         cost: u64,
@@ -79,7 +108,8 @@ impl Store {
         let stored = stored.map(|value| value.ok_or(StoreRefusal::RateLimit(RateError::ForeignValue)));
         let stored = stored.transpose()?;
         let now = stored
-            .map_or(clock.time(), |value| value.time_at_deadline.saturating_sub(self.time_left(key, value)));
+            .map_or(clock.time(), |value| value.time_at_deadline.saturating_sub(self.time_left(key, value)))
+            .saturating_add(delay);
         let (decision, state) =
             limit.decide(stored.map(|value| value.state), cost, now).map_err(StoreRefusal::RateLimit)?;
         let write = state.map(|state| {

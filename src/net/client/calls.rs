@@ -54,6 +54,8 @@ pub struct ClientInner {
     seen: AtomicU64,
     /// The number of watches created so far, used to number the next watch.
     pub(super) watches: AtomicU64,
+    /// One bit for each hash of a rate limit's key. It is set if the latest answer for such a key has left room.
+    pub(super) rate_room: AtomicU64,
     /// The reason why the client closed itself. It stays unset if the user closes the client.
     why: OnceLock<String>,
 }
@@ -151,6 +153,7 @@ impl Client {
             closed: AtomicBool::new(false),
             seen: AtomicU64::new(0),
             watches: AtomicU64::new(0),
+            rate_room: AtomicU64::new(0),
             why: OnceLock::new(),
         });
         // Use a weak reference. The client owns the transport, so a strong reference from the transport to the client
@@ -328,8 +331,11 @@ impl ClientInner {
     }
 
     fn read_locally(&self, query: &StoreQuery) -> Option<CallResult> {
-        // A watch may have to wait, and counting tasks needs their index. So these are always submitted as requests.
-        if matches!(query, StoreQuery::Watch(_) | StoreQuery::Tasks { .. }) || self.is_closed() {
+        // A watch may have to wait, counting tasks needs their index, and a rate limit needs the members' time. So these
+        // are always submitted as requests.
+        if matches!(query, StoreQuery::Watch(_) | StoreQuery::Tasks { .. } | StoreQuery::RateLimit { .. })
+            || self.is_closed()
+        {
             return None;
         }
         let answer = self.transport.read(query)?;

@@ -36,6 +36,8 @@ mod lost;
 mod memory;
 mod memory_driver;
 mod network;
+mod outages;
+mod rates;
 mod simulated;
 mod stamps;
 mod transfer;

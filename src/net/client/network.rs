@@ -211,6 +211,11 @@ impl Transport for ClientNetwork {
             || if trouble.is_connected { trouble.leaderless.is_some() } else { trouble.has_tried_all }
     }
 
+    fn is_in_contact(&self) -> bool {
+        let trouble = locked(&self.shared.trouble);
+        trouble.is_connected && trouble.silent_from.is_none()
+    }
+
     fn listen(&self, observer: Weak<ClientInner>) {
         *locked(&self.shared.observer) = Some(observer);
     }

@@ -100,6 +100,11 @@ pub trait Transport: Send + Sync {
         false
     }
 
+    /// Whether the transport is connected to a member that has not fallen silent.
+    fn is_in_contact(&self) -> bool {
+        false
+    }
+
     /// Sets the observer: the client that uses the transport. The default implementation does nothing.
     fn listen(&self, _observer: std::sync::Weak<ClientInner>) {}
 

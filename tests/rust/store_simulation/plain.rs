@@ -187,7 +187,9 @@ impl Plain {
             StoreQuery::UndatedTime => Ok(CommandOutcome::UndatedTime(None)),
             StoreQuery::Identity => Ok(CommandOutcome::Identity(0)),
             // The model cannot know the digest of the store.
-            StoreQuery::Status | StoreQuery::Tasks { .. } => Err(StoreRefusal::Malformed),
+            StoreQuery::Status | StoreQuery::Tasks { .. } | StoreQuery::RateLimit { .. } => {
+                Err(StoreRefusal::Malformed)
+            }
         };
         StoreAnswer { revision: self.revision, reply: reply.unwrap_or_else(CommandOutcome::Refused) }
     }

@@ -7,7 +7,7 @@ use coterie_core::base::wire::Encode;
 use coterie_core::replica::StateMachine as _;
 use coterie_core::store::{
     ClockLeap, CommandOutcome, Deferrable, Put, RATE_LIMITS_FROM, RateDecision, RateError, RateLimit,
-    SEMANTICS, Store, StoreCommand, StoreLimits, StoreRefusal,
+    SEMANTICS, Store, StoreCommand, StoreLimits, StoreQuery, StoreRefusal,
 };
 
 use super::clocks::{Attack, ClockFaults, HOUR, YEAR};
@@ -153,6 +153,24 @@ fn a_request_that_takes_nothing_changes_nothing() {
     assert_eq!(store.contents(), before);
     let full = reply(&mut store, take(&"a".repeat(1_000), 1));
     assert_eq!(full, CommandOutcome::Refused(StoreRefusal::Quota { limit: 1_000 }));
+}
+
+#[test]
+fn a_query_answers_as_the_command_would_at_the_members_time() {
+    let mut store = store_with(StoreLimits::default());
+    assert!(decide(&mut store, "limit", 4).allowed);
+    let query = |cost, now| StoreQuery::RateLimit { key: bytes("limit"), limit: LIMIT, cost, now };
+    for now in [1, START - 500, START, START + 3_000, START + 3_001, 2 * START] {
+        for cost in [0, 1, 2, 6] {
+            let mut later = store.clone();
+            later.set_clock(now);
+            assert_eq!(store.query(&query(cost, now)).reply, reply(&mut later, take("limit", cost)), "{now}");
+        }
+    }
+    assert_eq!(store.query(&query(1, 0)).reply, CommandOutcome::Refused(StoreRefusal::Malformed));
+    let mut encoded = query(1, 7).to_bytes();
+    StoreQuery::set_time(&mut encoded, || START);
+    assert_eq!(encoded, query(1, START).to_bytes());
 }
 
 #[test]

@@ -210,3 +210,9 @@ class LocalCopy:
     def wait_only_for_first_snapshot(self, monkeypatch):
         log = self._follower.log
         monkeypatch.setattr(log, "patience", lambda: 0 if log.position.stored == 1 else 30)
+
+
+def intercept_rate_requests(client, intercept):
+    """Let `intercept(cost, answer)` await the answer to each request that an asyncio client sends to a rate limit."""
+    request = client._core.limit_rate
+    client._core.limit_rate = lambda key, rate, cost, *rest: intercept(cost, request(key, rate, cost, *rest))

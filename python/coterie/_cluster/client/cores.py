@@ -179,7 +179,14 @@ class Core(Protocol):
         """Let a key expire after `ttl` seconds, or never, and return whether it exists."""
 
     def limit_rate(
-        self, key: Key, limit: tuple[int, int, bool], cost: int, timeout: float, /
+        self,
+        key: Key,
+        limit: tuple[int, int, bool],
+        cost: int,
+        expects_room: bool,
+        patience: float | None,
+        timeout: float,
+        /,
     ) -> tuple[bool, int, int, int]:
         """Ask a `Rate` for `cost` units, and return the arguments of `decision_of`. Only members have this request."""
 
@@ -251,6 +258,9 @@ class Core(Protocol):
         """List the items of a consumer, without their values."""
 
     # Administration
+
+    def ping(self, timeout: float, /) -> object:
+        """Wait until any server answers, even one without a leader."""
 
     def member_status(self, timeout: float, /) -> MemberStatus:
         """Return the status of the member to which the client is connected."""

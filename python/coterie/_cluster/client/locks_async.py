@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager
 from datetime import timedelta
 from types import TracebackType
 from typing import TYPE_CHECKING, NoReturn, Self, TypeVar, cast
@@ -203,14 +204,19 @@ class _Lock(BaseLock[Core, Hold]):
         >>> asyncio.run(main())
         False
         """
-        _check_decorated(function)
+        return decorated(function, self)
 
-        @functools.wraps(function)
-        async def call(*args: object, **named: object) -> object:
-            async with self:
-                return await function(*args, **named)
 
-        return cast("_Function", call)
+def decorated(function: _Function, manager: AbstractAsyncContextManager[object, None]) -> _Function:
+    """Return a function that enters a lock or a rate limit for each call."""
+    _check_decorated(function)
+
+    @functools.wraps(function)
+    async def call(*args: object, **named: object) -> object:
+        async with manager:
+            return await function(*args, **named)
+
+    return cast("_Function", call)
 
 
 def _check_decorated(function: object) -> None:
@@ -220,7 +226,9 @@ def _check_decorated(function: object) -> None:
     # `inspect` does not look into a static method, or into the `__call__` of an object.
     bodies = getattr(function, "__func__", function), type(function).__call__
     if any(inspect.isgeneratorfunction(body) or inspect.isasyncgenfunction(body) for body in bodies):
-        raise refused("function", function, "a function without `yield`; acquire the lock inside a generator")
+        raise refused(
+            "function", function, "a function without `yield`; inside a generator, write `async with` instead"
+        )
     # `OPERATORS_WAIT` is true only for the blocking client.
     if any(map(inspect.iscoroutinefunction, bodies)) is OPERATORS_WAIT:
         plain = "a plain function; for a coroutine function, use an asyncio client"

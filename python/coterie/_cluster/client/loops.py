@@ -65,6 +65,7 @@ class _Requests:
     count_tasks = _Request(cores.Core.count_tasks)
     return_item = _Request(cores.Core.return_item)
     held_items = _Request(cores.Core.held_items)
+    ping = _Request(cores.Core.ping)
     member_status = _Request(cores.Core.member_status)
     store_status = _Request(cores.Core.store_status)
     clock_lead = _Request(cores.Core.clock_lead)

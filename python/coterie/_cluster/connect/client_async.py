@@ -59,7 +59,7 @@ from coterie.exceptions import RequestError
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
 
-_RECIPES = ("barrier", "cached", "counter", "object", "queue", "service")
+_RECIPES = ("barrier", "cached", "counter", "object", "queue", "rate_limit", "service")
 
 
 @public("coterie.aio")
@@ -405,7 +405,7 @@ class Client(BaseClient):
         RequestError
             If the backend has no keys that expire.
         """
-        return RateLimit(self._context(), name, n, per)
+        return RateLimit(self, name, n, per)
 
     async def locks(self, prefix: Key = "", *, timeout: float | timedelta | None = None) -> list[LockInfo]:
         """Return the holders and waiters of the locks, semaphores and elections whose names start with `prefix`.
@@ -727,12 +727,14 @@ class Client(BaseClient):
         return cached(self, name, ttl, stale, budget, ignore)
 
     async def delete(
-        self, kind: Literal["barrier", "cached", "counter", "object", "queue", "service"], name: str
+        self,
+        kind: Literal["barrier", "cached", "counter", "object", "queue", "rate_limit", "service"],
+        name: str,
     ) -> None:
         """Delete all stored data of a shared object, a queue or another recipe, without opening it.
 
         Processes that have a deleted object or counter open get `StoppedError`. The consumers of a deleted
-        queue continue with an empty queue.
+        queue continue with an empty queue. A rate limit forgets all its keys, for every `per`.
 
         Parameters
         ----------
@@ -745,11 +747,11 @@ class Client(BaseClient):
         -----
         A recipe's keys start with ``coterie/KIND/NAME/``. The name is percent-encoded as by
         ``urllib.parse.quote(name, safe="")``. For example, the keys of the object ``shop:prices`` start with
-        ``coterie/object/shop%3Aprices/``.
+        ``coterie/object/shop%3Aprices/``. The `KIND` of a rate limit is ``rate_limits``.
         """
         if kind not in _RECIPES:
             raise refused("kind", kind, " or ".join(map(repr, _RECIPES)))
-        await self.kv.delete(prefix=prefix_of(kind, name))
+        await self.kv.delete(prefix=prefix_of("rate_limits" if kind == "rate_limit" else kind, name))
 
     async def status(self, *, timeout: float | timedelta | None = None) -> Status:
         """Return the status of the cluster, as seen from the member to which the client is connected."""

@@ -7,7 +7,8 @@ import time
 from coterie._cluster.client.arguments import whole_number
 from coterie._cluster.client.contexts_async import BaseClient, context_of
 from coterie._cluster.client.keys import prefix_of
-from coterie._cluster.recipes.rate_limits_async import check_backend, decide
+from coterie._cluster.recipes.outages_async import OutageGuard
+from coterie._cluster.recipes.rate_decisions_async import check_backend
 from coterie._cluster.recipes.rates import UNLIMITED, Rate, RateDecision
 from coterie.exceptions import CoterieError
 
@@ -21,6 +22,7 @@ class RateStorage:
         self._context = context_of(client)
         self._prefix = prefix_of("limits", key_prefix)
         check_backend(self._context)
+        self._outages = OutageGuard(self._context)
 
     @property
     def base_exceptions(self) -> type[Exception]:
@@ -54,7 +56,7 @@ class RateStorage:
     async def check(self) -> bool:
         """Return whether the store answers."""
         try:
-            await self._context.kv.get(self._prefix)
+            await self._outages.call(self._context.kv.get, self._prefix)
         except CoterieError:
             return False
         return True
@@ -68,7 +70,7 @@ class RateStorage:
         return await self._context.kv.delete(prefix=self._prefix)
 
     async def _decide(self, key: str, rate: Rate, cost: int) -> RateDecision:
-        return await decide(self._context, self._prefix + key, rate, whole_number("cost", cost))
+        return await self._outages.decide(self._prefix + key, rate, whole_number("cost", cost))
 
     async def _look(self, key: str) -> RateDecision:
         # The state records when its units stop counting, so the period does not matter here.

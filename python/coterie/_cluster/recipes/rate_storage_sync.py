@@ -8,7 +8,8 @@ import time
 from coterie._cluster.client.arguments import whole_number
 from coterie._cluster.client.contexts_sync import BaseClient, context_of
 from coterie._cluster.client.keys import prefix_of
-from coterie._cluster.recipes.rate_limits_sync import check_backend, decide
+from coterie._cluster.recipes.outages_sync import OutageGuard
+from coterie._cluster.recipes.rate_decisions_sync import check_backend
 from coterie._cluster.recipes.rates import UNLIMITED, Rate, RateDecision
 from coterie.exceptions import CoterieError
 
@@ -22,6 +23,7 @@ class RateStorage:
         self._context = context_of(client)
         self._prefix = prefix_of("limits", key_prefix)
         check_backend(self._context)
+        self._outages = OutageGuard(self._context)
 
     @property
     def base_exceptions(self) -> type[Exception]:
@@ -55,7 +57,7 @@ class RateStorage:
     def check(self) -> bool:
         """Return whether the store answers."""
         try:
-            self._context.kv.get(self._prefix)
+            self._outages.call(self._context.kv.get, self._prefix)
         except CoterieError:
             return False
         return True
@@ -69,7 +71,7 @@ class RateStorage:
         return self._context.kv.delete(prefix=self._prefix)
 
     def _decide(self, key: str, rate: Rate, cost: int) -> RateDecision:
-        return decide(self._context, self._prefix + key, rate, whole_number("cost", cost))
+        return self._outages.decide(self._prefix + key, rate, whole_number("cost", cost))
 
     def _look(self, key: str) -> RateDecision:
         # The state records when its units stop counting, so the period does not matter here.

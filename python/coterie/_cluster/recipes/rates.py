@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+import operator
 from dataclasses import dataclass
 from math import ceil
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from urllib.parse import quote
 
 from coterie._base.exports import public
 from coterie._cluster.client.keys import prefix_of
 
+if TYPE_CHECKING:
+    from uuid import UUID
+
+#: What a limit counts separately.
+RateKey: TypeAlias = "str | bytes | int | UUID"
 #: An `n` that is never reached, so that a decision tells how many units count.
 UNLIMITED = 1 << 62
 
@@ -68,3 +75,16 @@ class RateDecision:
 def decision_of(allowed: bool, remaining: int, retry_after: int, reset_after: int) -> RateDecision:
     """Return a decision of the compiled code, whose durations are in milliseconds."""
     return RateDecision(allowed, remaining, retry_after / 1000, reset_after / 1000)
+
+
+def quoted_key(key: RateKey) -> str:
+    """Return the last part of the key that holds a state."""
+    if isinstance(key, (str, bytes)):
+        return quote(key, safe="")
+    from uuid import UUID  # slow to import
+
+    if isinstance(key, UUID):
+        return str(key)
+    if hasattr(key, "__index__") and not isinstance(key, bool):
+        return str(operator.index(key))
+    raise TypeError(f"a key must be str, bytes, int or UUID, not {type(key).__name__}")

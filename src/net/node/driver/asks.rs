@@ -12,7 +12,7 @@ use coterie_core::replica::asks::{
     MemberStatus, ReplicaError, WATCHES_LIMIT,
 };
 use coterie_core::replica::{ReplicaMessage, ReplicaRequest};
-use coterie_core::store::{self, CommandOutcome, StoreAnswer, StoreCommand};
+use coterie_core::store::{self, CommandOutcome, StoreAnswer, StoreCommand, StoreQuery};
 use tokio::time::timeout;
 
 use super::Driver;
@@ -45,7 +45,7 @@ impl Driver {
         if self.must_await_store(&asker, &ask) {
             return self.hold(HoldReason::Store, (asker, deadline, ask));
         }
-        let Some((asker, ask)) = self.admit_named_secret((asker, deadline, ask)) else { return };
+        let Some((asker, mut ask)) = self.admit_named_secret((asker, deadline, ask)) else { return };
         if self.must_await_roles(&asker, &ask) {
             return self.hold(HoldReason::Roles, (asker, deadline, ask));
         }
@@ -74,6 +74,10 @@ impl Driver {
             let text = format!("refused a request of {caller}, which has reached {limit}");
             self.network.log.once(LogLevel::Warning, text);
             return self.reply(asker, Err(ReplicaError::Overloaded { limit: limit.into() }));
+        }
+        if let MemberRequest::Query { query, .. } = &mut ask {
+            let agreed = || self.replica().agreed_time(self.work.now);
+            StoreQuery::set_time(query, || agreed().map_or(0, |time| time.as_millis() as u64));
         }
         match ask.into_request(deadline) {
             Ok(mut request) => match self.add_header(&asker, &mut request) {

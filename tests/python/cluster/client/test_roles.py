@@ -73,7 +73,7 @@ def test_a_user_does_what_the_rules_allow(ann: Client) -> None:
 @pytest.mark.slow
 def test_a_rate_limit_needs_the_rights_to_read_and_write_its_keys(admin: Client, ann: Client) -> None:
     limit = ann.rate_limit("logins", 2, per=60)
-    for right in ("write", "read"):
+    for right in ("read", "write"):
         with pytest.raises(coterie.AuthError, match=f'{right} "coterie/rate_limits/logins/'):
             limit.try_acquire()
         admin.roles.grant("ann", **{right: "coterie/rate_limits/logins/"})

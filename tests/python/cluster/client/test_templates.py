@@ -73,3 +73,6 @@ def test_a_template_does_not_use_up_a_rate_limit(client):
     limit = client.rate_limit("logins", 5, per=3600)
     assert look_up("limit.acquire", limit=limit) == look_up("limit.try_acquire", limit=limit) == ""
     assert limit.try_acquire().remaining == 4
+    assert look_up("limit.reset", limit=limit) == ""
+    assert limit.try_acquire().remaining == 3
+    assert look_up("limit", limit=limit) is limit

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import pickle
 import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
@@ -12,7 +13,7 @@ import pytest
 
 import coterie
 import coterie.aio
-from support.cluster.rate_limits import check_looks
+from support.cluster.rate_limits import check_forgetting, check_gathered_callers, check_looks
 from support.waiting import eventually
 
 
@@ -56,9 +57,100 @@ def test_a_look_says_whether_one_unit_would_pass(backend, name):
 
 
 @pytest.mark.slow
-def test_a_look_tells_the_truth_on_a_member_of_format_10(tmp_path):
-    with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path, format_version=10) as member:
-        check_looks(member, "x")
+def test_limits_work_on_a_member_of_format_10_and_in_a_local_directory(tmp_path):
+    with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path / "a", format_version=10) as member:
+        for url in (member.url, f"local:{tmp_path / 'local'}"):
+            with coterie.connect(url) as client:
+                check_looks(client, "looks")
+                check_forgetting(client, "forgets")
+                asyncio.run(check_gathered_callers(url, "gathers"))
+        check_looks(member, "own")
+
+
+def test_a_key_and_a_whole_limit_can_be_forgotten(backend, name):
+    with coterie.connect(backend.url, **backend.settings) as client:
+        check_forgetting(client, name)
+
+
+def test_an_integer_or_a_uuid_is_the_same_key_as_its_text(connect):
+    limit = connect().rate_limit("x", 1, per=600)
+    for key in (7, -7, 0, uuid.uuid4()):
+        assert limit.acquire(key)
+        assert not limit.try_acquire(str(key))
+        limit.reset(key)
+        assert limit.try_acquire(key)
+    for key in (None, True, 1.0, ("ann", 1)):
+        with pytest.raises(TypeError, match="str, bytes, int or UUID"):
+            limit.try_acquire(key)
+
+
+def test_a_limit_and_a_turn_decorate_functions(backend, name):
+    with coterie.connect(backend.url, **backend.settings) as client:
+        limit = client.rate_limit(name, 3, per=600)
+
+        @limit
+        @limit.turn("large", cost=2, timeout=0)
+        def double(number):
+            return 2 * number
+
+        assert (double(number=4), double.__name__) == (8, "double")
+        assert [limit.try_acquire(key, cost=0).remaining for key in ("", "large")] == [2, 1]
+        with pytest.raises(coterie.LockTimeoutError):
+            double(4)
+        with pytest.raises(coterie.ConfigError, match="use an asyncio client"):
+            limit(asyncio.sleep)
+        with pytest.raises(coterie.ConfigError, match="inside a generator"):
+            limit(lambda: (yield))
+
+
+def test_a_limit_decorates_a_coroutine_function():
+    async def main():
+        async with coterie.aio.connect("memory:") as client:
+            limit = client.rate_limit("x", 3, per=600)
+            assert await limit(asyncio.sleep)(0, "result") == "result"
+            assert (await limit.try_acquire(cost=0)).remaining == 2
+            with pytest.raises(coterie.ConfigError, match="use a synchronous client"):
+                limit(abs)
+
+    asyncio.run(main())
+
+
+def take_a_unit(limit):
+    return bool(limit.try_acquire())
+
+
+def take_a_unit_in_a_loop(limit):
+    return asyncio.run(limit.acquire()).remaining
+
+
+@pytest.mark.slow
+def test_the_tasks_of_a_pool_share_a_limit(cluster, name):
+    with cluster.connect() as client, coterie.Pool(2) as pool:
+        assert sum(pool.map(take_a_unit, [client.rate_limit(name, 5, per=600)] * 12, chunksize=1)) == 5
+        limit = coterie.aio.connect(cluster.url, secret=cluster.secret).rate_limit(name, 9, per=600)
+        assert sorted(pool.map(take_a_unit_in_a_loop, [limit] * 4, chunksize=1)) == [0, 1, 2, 3]
+
+
+def test_a_limit_in_memory_cannot_be_pickled(connect):
+    with pytest.raises(TypeError, match="connect again"):
+        pickle.dumps(connect().rate_limit("x", 1, per=1))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("count", [1, 3])
+def test_refusals_and_looks_add_nothing_to_the_log(count):
+    with coterie.Cluster(count) as cluster, cluster.connect() as client, cluster.connect() as other:
+        limit, theirs = (each.rate_limit("x", 1, per=600) for each in (client, other))
+        assert all(limit.try_acquire(user) for user in range(20))
+        before = client.status().committed
+        for user in range(20):
+            assert not any(each.try_acquire(user, cost) for each in (limit, theirs) for cost in (1, 0))
+        assert client.status().committed == before
+        # Time passes although the log stands still, and a reset by another client counts at once.
+        wait = theirs.try_acquire(0).retry_after
+        eventually(lambda: theirs.try_acquire(0).retry_after < wait - 0.05)
+        limit.reset(0)
+        assert theirs.try_acquire(0)
 
 
 def test_another_n_shares_the_count_and_another_period_does_not(connect):
@@ -117,7 +209,7 @@ def test_closing_the_client_ends_its_waits(connect):
     limit.acquire()
     with ThreadPoolExecutor() as threads:
         waits = [threads.submit(limit.acquire) for _ in range(2)]
-        eventually(lambda: in_line(observer) == 2)
+        eventually(lambda: in_line(observer) == 1)
         client.close()
         assert [type(wait.exception(8)) for wait in waits] == [coterie.StoppedError] * 2
 
@@ -138,32 +230,6 @@ def test_a_canceled_task_leaves_the_line():
             assert await client.locks() == []
 
     asyncio.run(main())
-
-
-@pytest.mark.slow
-def test_waiters_pass_in_order_without_spinning_and_leave_nothing_behind(connect, monkeypatch):
-    client = connect()
-    limit = client.rate_limit("x", 1, per=0.1)
-    asked, passed = [], []
-    try_acquire = limit.try_acquire
-    monkeypatch.setattr(limit, "try_acquire", lambda *args: asked.append(1) or try_acquire(*args))
-
-    def wait(number):
-        limit.acquire()
-        passed.append(number)
-
-    # Hold the line until all have joined it.
-    marker = "coterie/rate_limits/x/100//waiting"
-    client.kv.put(marker, "")
-    with ThreadPoolExecutor(8) as threads, client.lock(marker):
-        for number in range(8):
-            threads.submit(wait, number)
-            eventually(lambda number=number: in_line(client) == number + 2)
-        began = time.monotonic()
-    assert passed == list(range(8))
-    assert time.monotonic() - began >= 0.7
-    assert len(asked) <= 3 * 8
-    eventually(lambda: client.status().keys == 0)
 
 
 @pytest.mark.slow

@@ -22,7 +22,7 @@ from coterie._cluster.backends.etcd.statuses import LeaderChanging, OldLoginErro
 from coterie._cluster.backends.keys import TooLargeError
 from coterie._cluster.backends.server import SILENT, NoAnswer, Server
 from coterie._cluster.backends.tls import refused_certificate, tls_context, tls_files
-from coterie.exceptions import AuthError, CompactedError, ConfigError, RequestError
+from coterie.exceptions import AuthError, CompactedError, ConfigError, RequestError, UnavailableError
 
 # The gRPC status code of an error that names none.
 _UNKNOWN = 2
@@ -189,6 +189,18 @@ class EtcdServer(Server):
             self._idle.append((member, connection))
         self._heard_at = now()
         return self.answer(response.status, data, question)
+
+    def ping(self, timeout: float) -> None:
+        """Wait until any member answers, even one without a leader."""
+        for member in self._members:
+            with (
+                contextlib.suppress(OSError),
+                self.connect(member, timeout / len(self._members)) as connection,
+            ):
+                connection.sendall(request_head(member, "maintenance/status", {"Content-Length": 0}))
+                if connection.recv(1):
+                    return
+        raise UnavailableError(f"no server answers at {self._shown}")
 
     def check_connection(self, timeout: float) -> None:
         """Replace connections that have gone silent while the client was idle.
