@@ -371,7 +371,7 @@ impl ClientCore {
             let done = |answer| waiter.finish(answer);
             match patience.map(duration) {
                 Some(patience) => {
-                    client.limit_rate(request, expects_room, how.timeout, client.unless_down(patience, done))
+                    client.limit_rate(request, expects_room, how.timeout, client.unless_down(patience, done));
                 }
                 None => client.limit_rate(request, expects_room, how.timeout, done),
             }
