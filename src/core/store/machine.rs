@@ -383,6 +383,7 @@ impl Store {
             StoreQuery::Links { queue, name } => {
                 Ok(CommandOutcome::Links(self.new_scheduler(queue).links_of(name)))
             }
+            StoreQuery::RateLimit { key, limit, cost, now } => self.preview_rate(key, *limit, *cost, *now),
             StoreQuery::Identity => Ok(CommandOutcome::Identity(self.identity)),
             StoreQuery::ClockLead => Ok(CommandOutcome::ClockLead(self.clock_lead() as u64)),
             StoreQuery::UndatedTime => Ok(CommandOutcome::UndatedTime(self.deadlines.clock.undated_time())),

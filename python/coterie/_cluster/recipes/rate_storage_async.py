@@ -7,12 +7,10 @@ import time
 from coterie._cluster.client.arguments import whole_number
 from coterie._cluster.client.contexts_async import BaseClient, context_of
 from coterie._cluster.client.keys import prefix_of
-from coterie._cluster.recipes.rate_limits_async import check_backend, decide
-from coterie._cluster.recipes.rates import Rate, RateDecision
+from coterie._cluster.recipes.outages_async import OutageGuard
+from coterie._cluster.recipes.rate_decisions_async import check_backend
+from coterie._cluster.recipes.rates import UNLIMITED, Rate, RateDecision
 from coterie.exceptions import CoterieError
-
-# `limits` does not tell a storage the limit of a fixed window. It compares the count itself.
-_UNLIMITED = 1 << 62
 
 
 class RateStorage:
@@ -24,6 +22,7 @@ class RateStorage:
         self._context = context_of(client)
         self._prefix = prefix_of("limits", key_prefix)
         check_backend(self._context)
+        self._outages = OutageGuard(self._context)
 
     @property
     def base_exceptions(self) -> type[Exception]:
@@ -32,12 +31,13 @@ class RateStorage:
 
     async def incr(self, key: str, expiry: int, amount: int = 1) -> int:
         """Add to the count of a fixed window of `expiry` seconds, and return the count."""
-        decision = await self._decide(key, Rate(_UNLIMITED, round(expiry * 1000), fixed_window=True), amount)
-        return _UNLIMITED - decision.remaining
+        # `limits` does not tell a storage the limit of a fixed window. It compares the count itself.
+        decision = await self._decide(key, Rate(UNLIMITED, round(expiry * 1000), fixed_window=True), amount)
+        return UNLIMITED - decision.remaining
 
     async def get(self, key: str) -> int:
         """Return the count of a fixed window."""
-        return _UNLIMITED - (await self._look(key)).remaining
+        return UNLIMITED - (await self._look(key)).remaining
 
     async def get_expiry(self, key: str) -> float:
         """Return the Unix time at which a fixed window ends."""
@@ -50,13 +50,13 @@ class RateStorage:
     async def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:  # noqa: ARG002 - the interface of `limits`
         """Return the Unix time of the oldest entry in a moving window, and the number of entries."""
         decision = await self._look(key)
-        count = _UNLIMITED - decision.remaining
+        count = UNLIMITED - decision.remaining
         return time.time() + (decision.reset_after - expiry if count else 0), count
 
     async def check(self) -> bool:
         """Return whether the store answers."""
         try:
-            await self._context.kv.get(self._prefix)
+            await self._outages.call(self._context.kv.get, self._prefix)
         except CoterieError:
             return False
         return True
@@ -70,11 +70,11 @@ class RateStorage:
         return await self._context.kv.delete(prefix=self._prefix)
 
     async def _decide(self, key: str, rate: Rate, cost: int) -> RateDecision:
-        return await decide(self._context, self._prefix + key, rate, whole_number("cost", cost))
+        return await self._outages.decide(self._prefix + key, rate, whole_number("cost", cost))
 
     async def _look(self, key: str) -> RateDecision:
         # The state records when its units stop counting, so the period does not matter here.
-        return await self._decide(key, Rate(_UNLIMITED, 1), 0)
+        return await self._decide(key, Rate(UNLIMITED, 1), 0)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of {self.storage!r}>"

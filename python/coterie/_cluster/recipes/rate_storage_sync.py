@@ -8,12 +8,10 @@ import time
 from coterie._cluster.client.arguments import whole_number
 from coterie._cluster.client.contexts_sync import BaseClient, context_of
 from coterie._cluster.client.keys import prefix_of
-from coterie._cluster.recipes.rate_limits_sync import check_backend, decide
-from coterie._cluster.recipes.rates import Rate, RateDecision
+from coterie._cluster.recipes.outages_sync import OutageGuard
+from coterie._cluster.recipes.rate_decisions_sync import check_backend
+from coterie._cluster.recipes.rates import UNLIMITED, Rate, RateDecision
 from coterie.exceptions import CoterieError
-
-# `limits` does not tell a storage the limit of a fixed window. It compares the count itself.
-_UNLIMITED = 1 << 62
 
 
 class RateStorage:
@@ -25,6 +23,7 @@ class RateStorage:
         self._context = context_of(client)
         self._prefix = prefix_of("limits", key_prefix)
         check_backend(self._context)
+        self._outages = OutageGuard(self._context)
 
     @property
     def base_exceptions(self) -> type[Exception]:
@@ -33,12 +32,13 @@ class RateStorage:
 
     def incr(self, key: str, expiry: int, amount: int = 1) -> int:
         """Add to the count of a fixed window of `expiry` seconds, and return the count."""
-        decision = self._decide(key, Rate(_UNLIMITED, round(expiry * 1000), fixed_window=True), amount)
-        return _UNLIMITED - decision.remaining
+        # `limits` does not tell a storage the limit of a fixed window. It compares the count itself.
+        decision = self._decide(key, Rate(UNLIMITED, round(expiry * 1000), fixed_window=True), amount)
+        return UNLIMITED - decision.remaining
 
     def get(self, key: str) -> int:
         """Return the count of a fixed window."""
-        return _UNLIMITED - self._look(key).remaining
+        return UNLIMITED - self._look(key).remaining
 
     def get_expiry(self, key: str) -> float:
         """Return the Unix time at which a fixed window ends."""
@@ -51,13 +51,13 @@ class RateStorage:
     def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:  # noqa: ARG002 - the interface of `limits`
         """Return the Unix time of the oldest entry in a moving window, and the number of entries."""
         decision = self._look(key)
-        count = _UNLIMITED - decision.remaining
+        count = UNLIMITED - decision.remaining
         return time.time() + (decision.reset_after - expiry if count else 0), count
 
     def check(self) -> bool:
         """Return whether the store answers."""
         try:
-            self._context.kv.get(self._prefix)
+            self._outages.call(self._context.kv.get, self._prefix)
         except CoterieError:
             return False
         return True
@@ -71,11 +71,11 @@ class RateStorage:
         return self._context.kv.delete(prefix=self._prefix)
 
     def _decide(self, key: str, rate: Rate, cost: int) -> RateDecision:
-        return decide(self._context, self._prefix + key, rate, whole_number("cost", cost))
+        return self._outages.decide(self._prefix + key, rate, whole_number("cost", cost))
 
     def _look(self, key: str) -> RateDecision:
         # The state records when its units stop counting, so the period does not matter here.
-        return self._decide(key, Rate(_UNLIMITED, 1), 0)
+        return self._decide(key, Rate(UNLIMITED, 1), 0)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of {self.storage!r}>"
