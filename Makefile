@@ -36,7 +36,7 @@ help-all: nox
 	@$(NOX) --list | sed '/^sessions marked/d; s/^- //'
 
 clean:
-	rm -rf target/pythons target/cross/rust target/wine dist wheelhouse python/coterie/_coterie.so docs/_build docs/api
+	rm -rf target/pythons target/wine dist wheelhouse python/coterie/_coterie.so docs/_build docs/api
 	rm -rf $(VENV) .venv-* .mypy_cache .pytest_cache .ruff_cache .hypothesis
 
 # The tiers.

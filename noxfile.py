@@ -822,13 +822,10 @@ def install_from_conda(shell: Shell, name: str, *packages: str) -> Path:
 
 
 def cross_compile(shell: Shell, command: str, **variables: str) -> None:
-    """Run a command with a Rust that has the standard libraries of the other platforms. zig compiles C and links."""
-    version = shell.output("scripts/pinned.sh rust")
-    targets = ("aarch64-apple-darwin", "aarch64-unknown-linux-gnu", "x86_64-pc-windows-msvc")
-    rust = install_from_conda(
-        shell, "rust", f"rust={version}", *(f"rust-std-{each}={version}" for each in targets)
-    )
-    path = os.pathsep.join([str(ROOT / shell.environment.bin), str(rust / "bin"), os.environ["PATH"]])
+    """Run a command that has the option `--target`, after rustup has added that. zig compiles C and links."""
+    words = shlex.split(command)
+    shell.run("rustup --quiet target add", words[words.index("--target") + 1])
+    path = os.pathsep.join([str(ROOT / shell.environment.bin), os.environ["PATH"]])
     directory = str(ROOT / "target/cross/target")
     shell.run(
         command,

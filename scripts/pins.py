@@ -18,14 +18,6 @@ HEADER = """\
 # These packages would hold back NumPy for everything else.
 UNPINNED_GROUPS = {"scientific"}
 PROGRAMS = ["python-freethreading=3.14", "actionlint", "postgresql", "redis-server"]
-# The checks for other platforms need these in the same version.
-RUST = [
-    "rust",
-    "rust-src",
-    "rust-std-aarch64-apple-darwin",
-    "rust-std-aarch64-unknown-linux-gnu",
-    "rust-std-x86_64-pc-windows-msvc",
-]
 
 
 def pypi_pins(*options: str) -> str:
@@ -44,9 +36,9 @@ def conda_versions(wanted: str) -> set[str]:
     return {version for version in versions if version.replace(".", "").isdigit()}
 
 
-def conda_pin(wanted: str, *companions: str) -> str:
-    """Return the line for the newest release of a package that its companions have, too."""
-    versions = conda_versions(wanted).intersection(*map(conda_versions, companions))
+def conda_pin(wanted: str) -> str:
+    """Return the line for the newest release of a package."""
+    versions = conda_versions(wanted)
     newest = max(versions, key=lambda version: [int(number) for number in version.split(".")])
     return f"# conda-forge: {wanted.partition('=')[0]}=={newest}\n"
 
@@ -54,7 +46,7 @@ def conda_pin(wanted: str, *companions: str) -> str:
 def renew() -> None:
     """Pin the newest version of everything."""
     programs = [*(f"python={version}" for version in PYTHONS), *PROGRAMS]
-    lines = [HEADER, *map(conda_pin, programs), conda_pin(*RUST), pypi_pins()]
+    lines = [HEADER, *map(conda_pin, programs), pypi_pins()]
     PINS.write_text("".join(lines), encoding="utf-8")
 
 

@@ -2,7 +2,8 @@
 # scripts/wine.sh BIN COMMAND…: runs a command with a `cargo` and a `maturin` that build for Windows, and with
 # `wine-python`, the Python for Windows of a virtual environment that has the packages of the tests. BIN has maturin and uv.
 #
-# The first call installs all that into target/wine, and nothing into the system. It needs Debian 12 on x86-64, and micromamba.
+# The first call installs all that into target/wine, and Rust's standard library for Windows with rustup. It needs
+# Debian 12 on x86-64, and micromamba.
 set -euo pipefail
 
 cd "$(dirname "$0")/.."
@@ -13,7 +14,7 @@ python=3.13
 target=x86_64-pc-windows-gnu
 mingw=x86_64-w64-mingw32
 
-export PATH=$home/bin:$home/rust/bin:$bin:$PATH:$usr/bin
+export PATH=$home/bin:$bin:$PATH:$usr/bin
 export WINEPREFIX=$home/prefix WINELOADER=$usr/lib/wine/wine64 WINEDEBUG=-all
 # No Mono, Gecko, menu entries or debugger, and no mount manager, with which `os.stat` takes three times as long.
 # NumPy needs Python's own ucrtbase.dll, because Wine's lacks `crealf`.
@@ -77,35 +78,16 @@ install_python() {
     command_for wine-python "wine \"$home/environment/Scripts/python.exe\" \"\$@\" < /dev/null 2>&1 | cat"
 }
 
-install_rust() {
-    micromamba create --yes --quiet --prefix "$home/rust" --channel conda-forge {rust,rust-src}="$(scripts/pinned.sh rust)"
-}
-
-# conda-forge has Rust's standard library only for the MSVC target, which links only with Microsoft's SDK. So this
-# compiles the one for MinGW, once. Later builds need no unstable option.
-install_std() {
-    local crate=$home/std library=$home/rust/lib/rustlib/$target/lib name
-    mkdir -p "$crate/src" "$library"
-    : > "$crate/src/lib.rs"
-    printf '%s\n' '[package]' 'name = "empty"' 'edition = "2024"' '[workspace]' > "$crate/Cargo.toml"
-    RUSTC_BOOTSTRAP=1 cargo build --quiet --release --manifest-path "$crate/Cargo.toml" --target-dir "$crate/target" \
-        -Zbuild-std=std,panic_unwind,panic_abort,test
-    find "$crate/target/$target/release/deps" -name 'lib*.r*' ! -name 'libempty-*' -exec cp -t "$library" {} +
-    for name in rsbegin rsend; do
-        RUSTC_BOOTSTRAP=1 rustc --target $target --emit obj -O -o "$library/$name.o" \
-            "$home/rust/lib/rustlib/src/rust/library/rtstartup/$name.rs"
-    done
-}
-
 # Unlike pip, uv reads the markers of requirements for another system.
 install_packages() {
     uv pip install --quiet --python "$bin/python" --target "$home/environment/Lib/site-packages" --only-binary :all: \
         --python-platform windows --python-version $python --constraint constraints.txt --group test cloudpickle
 }
 
+rustup --quiet target add $target
 mkdir -p "$home"/{bin,installed}
 [ "$home/installed/packages" -nt constraints.txt ] || rm -f "$home/installed/packages"
-for part in wine prefix python rust std packages; do
+for part in wine prefix python packages; do
     if [ ! -e "$home/installed/$part" ]; then
         echo "Installing for Windows: $part" >&2
         "install_$part" >&2

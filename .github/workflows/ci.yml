@@ -62,7 +62,7 @@ jobs:
           persist-credentials: false
       - uses: dtolnay/rust-toolchain@3c5f7ea28cd621ae0bf5283f0e981fb97b8a7af9 # master
         with:
-          toolchain: "1.89"
+          toolchain: "1.100"
       - run: cargo check --locked --package coterie
 
   pythons:

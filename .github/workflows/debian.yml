@@ -29,7 +29,7 @@ jobs:
       - run: git config --global --add safe.directory '*'
       - uses: dtolnay/rust-toolchain@3c5f7ea28cd621ae0bf5283f0e981fb97b8a7af9 # master
         with:
-          toolchain: "1.95" # a new release has new lints, and warnings are errors
+          toolchain: "1.100" # a new release has new lints, and warnings are errors
           components: clippy, rustfmt
       - uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
       # For the other versions of Python, and for servers.

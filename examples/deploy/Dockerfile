@@ -1,5 +1,5 @@
 # In the root of the repository: docker build -f examples/deploy/Dockerfile -t coterie .
-FROM rust:1.89-bookworm AS build
+FROM rust:1.100-bookworm AS build
 RUN apt-get update && apt-get install -y --no-install-recommends python3-pip
 COPY . /source
 RUN python3 -m pip wheel --no-deps --wheel-dir /wheels /source

@@ -135,5 +135,5 @@ fn field_name(field: &Field) -> Result<String> {
 /// Returns the message in thiserror's `#[error("…")]`, or an empty string.
 fn message(attributes: &[Attribute]) -> String {
     let error = attributes.iter().find(|attribute| attribute.path().is_ident("error"));
-    error.and_then(|error| error.parse_args::<LitStr>().ok()).map(|text| text.value()).unwrap_or_default()
+    error.and_then(|error| error.parse_args::<LitStr>().ok()).map_or_default(|text| text.value())
 }

@@ -112,8 +112,8 @@ impl BoxIndex {
 
     /// Returns the indices of the boxes that may intersect a region, in ascending order. `range` gives the region's
     /// extent along an axis.
-    pub(super) fn candidates(&self, range: impl Fn(usize) -> Range<usize>) -> SmallVec<[usize; 8]> {
-        let mut numbers = SmallVec::from_slice(&self.long);
+    pub(super) fn candidates(&self, range: impl Fn(usize) -> Range<usize>) -> SmallVec<usize, 8> {
+        let mut numbers = SmallVec::from(&self.long[..]);
         if !self.short.is_empty() {
             let range = range(self.axis);
             let first = self.short.partition_point(|(start, _)| start + self.length <= range.start);

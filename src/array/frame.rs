@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::{mem, slice};
 
 use coterie_core::base::random::Random;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::boxes::{Bounds, whole};
 use super::dots::{Factors, Summed};
@@ -575,7 +575,7 @@ fn each_run(address: &Address, tile: &Tile, mut body: impl FnMut(usize, isize, &
         table: address.tables[last].as_deref().map(|table| &table[range.clone()]),
     };
     // Iterate over the outer axes in C order.
-    let mut at: SmallVec<[usize; 4]> = smallvec![0; last];
+    let mut at: SmallVec<usize, 4> = smallvec::from_elem(0, last);
     let mut done = 0;
     'runs: loop {
         let outer: isize = at.iter().enumerate().map(|(dim, k)| offset(dim, tile.start[dim] + k)).sum();

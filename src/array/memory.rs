@@ -7,7 +7,7 @@ use std::ops::{Range, RangeInclusive};
 use std::ptr::NonNull;
 use std::sync::Arc;
 
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::boxes::{Bounds, common, count, lengths, offset, whole};
 use super::dtype::DType;
@@ -116,8 +116,8 @@ pub fn strides(shape: &[usize], size: usize) -> Vec<isize> {
 }
 
 /// Like [`strides`], usually without an allocation.
-pub(super) fn dense_steps(shape: &[usize], size: usize) -> SmallVec<[isize; 6]> {
-    let mut strides: SmallVec<_> = smallvec![0; shape.len()];
+pub(super) fn dense_steps(shape: &[usize], size: usize) -> SmallVec<isize, 6> {
+    let mut strides: SmallVec<_, _> = smallvec::from_elem(0, shape.len());
     let mut next = size as isize;
     for (stride, length) in strides.iter_mut().zip(shape).rev() {
         *stride = next;

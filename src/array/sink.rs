@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::{iter, slice};
 
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::accumulate::{BLOCK, Indices};
 use super::boxes::{Bounds, Cuts, Region, box_count, coordinates, count, lengths, region, whole};
@@ -263,7 +263,7 @@ impl Folding {
             // SAFETY: the tile has `tile.count()` elements, and the cell has a word in each plane.
             return unsafe { table.reduce_rows(&self.loops, planes, Indices::ALL) };
         }
-        let mut groups: SmallVec<[AxisGroup; 4]> = SmallVec::new();
+        let mut groups: SmallVec<AxisGroup, 4> = SmallVec::new();
         let mut cell = 0;
         let mut index = 0;
         for (dim, length) in tile.lengths.iter().copied().enumerate() {
@@ -311,7 +311,7 @@ impl Folding {
         let narrow = self.narrow.filter(|_| may_be_narrow);
         let loops =
             ReductionLoops { rows: narrow.map_or(self.loops.rows, |narrow| narrow.rows), ..self.loops };
-        let mut at: SmallVec<[usize; 4]> = smallvec![0; groups.len()];
+        let mut at: SmallVec<usize, 4> = smallvec::from_elem(0, groups.len());
         'rows: loop {
             let planes = match narrow {
                 Some(narrow) => state.narrow_cell(narrow, cell as usize),

@@ -172,7 +172,7 @@ fn input(expression: &Expression, at: usize, axis: usize, ranges: Vec<Range<usiz
 pub fn cuts(input: &Expression, axis: usize, length: usize, unit: usize) -> Vec<usize> {
     let end = input.shape[axis];
     let length = length.next_multiple_of(unit);
-    let mut cuts = grid(input).map(|mut grid| grid.swap_remove(axis)).unwrap_or_default();
+    let mut cuts = grid(input).map_or_default(|mut grid| grid.swap_remove(axis));
     cuts.retain(|cut| cut.is_multiple_of(unit) || *cut == end);
     // Ignore the chunks if their usable boundaries are far apart. Otherwise a block could be arbitrarily large.
     if cuts.is_empty() || cuts.windows(2).any(|pair| pair[1] - pair[0] > 4 * length) {

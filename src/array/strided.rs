@@ -1,6 +1,6 @@
 //! Copies boxes between memory with any strides.
 
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::kernel::{Kernel, LoopCall, Operand, prefetch};
 use super::transpose::Transposition;
@@ -30,7 +30,7 @@ pub(super) unsafe fn copy(
     lengths: &[usize],
     size: usize,
 ) {
-    let mut axes: SmallVec<[StridedRow; 4]> = SmallVec::new();
+    let mut axes: SmallVec<StridedRow, 4> = SmallVec::new();
     for ((length, from), to) in lengths.iter().zip(from_steps).zip(to_steps) {
         if *length == 0 {
             return;
@@ -56,7 +56,7 @@ pub(super) unsafe fn copy(
     };
     // The next axis gets a plain loop, because advancing `at` takes as long as copying a short row.
     let outer = axes.pop().unwrap_or((1, 0, 0));
-    let mut at: SmallVec<[usize; 4]> = smallvec![0; axes.len()];
+    let mut at: SmallVec<usize, 4> = smallvec::from_elem(0, axes.len());
     let mut source = from;
     let mut target = to;
     'rows: loop {

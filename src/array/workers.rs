@@ -44,7 +44,7 @@ impl Running {
         let process = u64::from(std::process::id());
         let threads = |word: u64| if word >> 32 == process { word as u32 } else { 0 };
         let changed = |word| Some(process << 32 | u64::from(change(threads(word))));
-        RUNNING.fetch_update(Ordering::AcqRel, Ordering::Acquire, changed).map_or(0, threads)
+        RUNNING.try_update(Ordering::AcqRel, Ordering::Acquire, changed).map_or(0, threads)
     }
 }
 

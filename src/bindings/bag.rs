@@ -12,7 +12,7 @@ use pyo3::IntoPyObjectExt;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyInt, PyIterator, PyList, PyString, PyTuple};
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::pool::encoding::{Decoder, Encoder};
 
@@ -171,7 +171,7 @@ impl<'a, 'py> JsonValues<'a, 'py> {
         if reader.token()? != JsonToken::Object {
             return None;
         }
-        let mut items: SmallVec<[Option<Bound<'py, PyAny>>; 4]> = smallvec![None; keys.len()];
+        let mut items: SmallVec<Option<Bound<'py, PyAny>>, 4> = smallvec::from_elem(None, keys.len());
         reader.members(|reader, name| {
             // The caller may ask for the same key several times.
             let mut indices = (0..keys.len()).filter(|index| keys[*index] == name);

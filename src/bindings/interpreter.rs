@@ -208,7 +208,7 @@ impl ThreadCount {
 
     pub(super) fn enter(&'static self) -> CountedThread {
         let process = u64::from(std::process::id()) << 32;
-        let _ = self.0.fetch_update(SeqCst, SeqCst, |word| Some(process | (Self::count(word) + 1)));
+        let _ = self.0.try_update(SeqCst, SeqCst, |word| Some(process | (Self::count(word) + 1)));
         CountedThread(self)
     }
 
@@ -223,7 +223,6 @@ impl ThreadCount {
 
 impl Drop for CountedThread {
     fn drop(&mut self) {
-        let _ =
-            self.0.0.fetch_update(SeqCst, SeqCst, |word| (ThreadCount::count(word) > 0).then(|| word - 1));
+        let _ = self.0.0.try_update(SeqCst, SeqCst, |word| (ThreadCount::count(word) > 0).then(|| word - 1));
     }
 }

@@ -151,7 +151,7 @@ impl TextbookLedger {
         };
         guard::attached(py, &self.world, |world| {
             let ledger = world.machine(NodeId(member))?.as_honest()?;
-            let last = ledger.last_certificate().map(signatures).unwrap_or_default();
+            let last = ledger.last_certificate().map_or_default(signatures);
             Some((ledger.blocks().map(row).collect(), last))
         })
     }

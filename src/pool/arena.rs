@@ -531,7 +531,7 @@ impl Arena {
             views.pinned = true;
             // Update the word atomically, because the pool may be dropping a shared extent at this moment.
             let pin = |seen| Some(seen & !OWNER | PINNED);
-            let _ = self.word(head as usize).fetch_update(Ordering::SeqCst, Ordering::SeqCst, pin);
+            let _ = self.word(head as usize).try_update(Ordering::SeqCst, Ordering::SeqCst, pin);
             // The pinned extent has no owner, so neither `drop` nor `sweep` will free it.
             let offsets = self.offsets(head as usize);
             match &views.window {

@@ -393,7 +393,7 @@ impl WorkerLane {
         self.handed += count;
         let words = self.end.words();
         let handed = self.handed as u32;
-        let _ = words.worker.claim.fetch_update(Ordering::SeqCst, Ordering::Relaxed, |seen| {
+        let _ = words.worker.claim.try_update(Ordering::SeqCst, Ordering::Relaxed, |seen| {
             let (claimed, _) = halves(seen);
             // Store `refill` before the items can be claimed, so that the worker knows when to ring the bell.
             words.pool.refill.store(handed.wrapping_sub(handed.wrapping_sub(claimed) / 2), Ordering::Relaxed);
@@ -408,7 +408,7 @@ impl WorkerLane {
     pub fn recall(&mut self, spare: impl Fn(u64) -> u64, back_to: impl FnOnce(u64) -> u64) -> u64 {
         let words = self.end.words();
         // If the worker claims an item meanwhile, the compare-and-swap fails and the unclaimed items are counted again.
-        let recalled = words.worker.claim.fetch_update(Ordering::SeqCst, Ordering::Acquire, |seen| {
+        let recalled = words.worker.claim.try_update(Ordering::SeqCst, Ordering::Acquire, |seen| {
             let (claimed, handed) = halves(seen);
             let count = spare(unclaimed(seen));
             (count > 0).then_some(joined(claimed, handed.wrapping_sub(count as u32)))
@@ -588,7 +588,7 @@ impl WorkerChannel {
     pub fn claim(&mut self) -> NextTask {
         let words = self.end.words();
         // The claimed and handed-over counts share one word, so the pool cannot take back an item mid-claim.
-        let taken = words.worker.claim.fetch_update(Ordering::SeqCst, Ordering::Acquire, |seen| {
+        let taken = words.worker.claim.try_update(Ordering::SeqCst, Ordering::Acquire, |seen| {
             let (claimed, handed) = halves(seen);
             (claimed != handed).then_some(joined(claimed.wrapping_add(1), handed))
         });

@@ -42,7 +42,7 @@ pub fn enter() -> ThreadInside {
 /// Waits until `change` returns `Some` for the current value of `WORD`, then stores the new value. Returns
 /// false if `deadline` passes first.
 fn update_when(change: fn(u32) -> Option<u32>, deadline: Instant) -> bool {
-    while let Err(seen) = WORD.fetch_update(Ordering::SeqCst, Ordering::SeqCst, change) {
+    while let Err(seen) = WORD.try_update(Ordering::SeqCst, Ordering::SeqCst, change) {
         if system::wait_here(&WORD, seen, deadline) == WaitResult::TimedOut {
             return false;
         }

@@ -22,7 +22,7 @@ def machine(tmp_path: Path) -> Path:
         program = shutil.which(name)
         assert program is not None
         (tmp_path / name).symlink_to(program)
-    for name, code in {"cargo": "echo cargo 1.99.0", "cc": "", "apt-get": "", "curl": ""}.items():
+    for name, code in {"cargo": "echo cargo 1.999.0", "cc": "", "apt-get": "", "curl": ""}.items():
         write(tmp_path / name, code)
     write(tmp_path / "python3", f'exec {sys.executable} "$@"')
     return tmp_path

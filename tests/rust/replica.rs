@@ -976,7 +976,7 @@ fn openraft_1828_an_idle_cluster_converges_though_the_log_is_purged() {
     world.restart(C);
     world.run(ms(5_000));
     assert_eq!(world.value(C), world.value(A));
-    assert!(world.members[&C].machine.sessions() == world.members[&A].machine.sessions());
+    assert_eq!(world.members[&C].machine.sessions(), world.members[&A].machine.sessions());
     let duplicate = world.append(C, "never", Some(stamp(session, 0)), ms(1_000));
     world.run(ms(500));
     assert!(world.is_done(duplicate), "sessions are part of the snapshot");
@@ -1370,7 +1370,7 @@ fn exactly_once(seed: u64) -> (usize, u64) {
     assert!(wrongly_applied.is_empty(), "said never to happen, and happened: {wrongly_applied:?}");
     for member in world.members.values() {
         assert_eq!(member.machine.state(), world.members[&A].machine.state(), "{:?}", member.replica.id());
-        assert!(member.machine.sessions() == world.members[&A].machine.sessions());
+        assert_eq!(member.machine.sessions(), world.members[&A].machine.sessions());
         assert_eq!(member.replica.pending(), 0, "{:?}", member.replica.id());
     }
     (tally.acknowledged.len(), tally.queries)

@@ -23,7 +23,7 @@ use crate::store_simulation::StoreHost;
 const MEMBERS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 const STEP: Duration = Duration::from_millis(20);
 /// The time of a correct wall clock when a simulation begins.
-const EPOCH: Duration = Duration::from_secs(1_800_000_000);
+const EPOCH: Duration = Duration::from_hours(500_000);
 
 /// Three members of this release.
 struct Members {

@@ -25,7 +25,7 @@ pub enum JsonSum {
     Float(f64),
 }
 
-type KeyBytes = SmallVec<[u8; 24]>;
+type KeyBytes = SmallVec<u8, 24>;
 
 /// Tag bytes for keys that are not strings. Neither occurs in UTF-8.
 const NULL: u8 = 0xfe;
@@ -90,7 +90,7 @@ impl<'a> JsonSums<'a> {
             *sum = sum.plus(value)?;
         } else {
             let index = u32::try_from(sums.len()).ok()?;
-            sums.push((KeyBytes::from_slice(key), value));
+            sums.push((KeyBytes::from(key), value));
             self.indices.insert_unique(hash, index, |index| xxh3_64(&sums[*index as usize].0));
         }
         Some(())

@@ -195,8 +195,8 @@ impl<'py> KeyBatch<'py> {
             if unit == b's' {
                 text.extend_from_slice(&element[..length_without_padding(element, 1)]);
             } else {
-                let points = element[..length_without_padding(element, 4)].chunks_exact(4);
-                let points = points.map(|point| u32::from_ne_bytes([point[0], point[1], point[2], point[3]]));
+                let points = element[..length_without_padding(element, 4)].as_chunks().0;
+                let points = points.iter().map(|point| u32::from_ne_bytes(*point));
                 // An all-ASCII string needs no encoding, because each code point is already its UTF-8 byte.
                 if points.clone().fold(0, |all, point| all | point) < 0x80 {
                     text.extend(points.map(|point| point as u8));

@@ -152,7 +152,7 @@ impl PyRing {
     /// Return the hash of each point in hexadecimal digits. Only a `ConsistentHash` has any.
     fn _point_digests(slf: &Bound<'_, Self>, py: Python<'_>) -> PyResult<Vec<String>> {
         let (ring, _) = Self::built(slf)?.current(py)?;
-        Ok(py.detach(|| downcast::<ConsistentHash>(&*ring).map(ConsistentHash::digests).unwrap_or_default()))
+        Ok(py.detach(|| downcast::<ConsistentHash>(&*ring).map_or_default(ConsistentHash::digests)))
     }
 
     /// Return the node that owns a key.

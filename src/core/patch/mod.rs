@@ -99,7 +99,7 @@ fn read_length(patch: &mut &[u8]) -> Result<usize, Mismatch> {
 }
 
 fn common_prefix(one: &[u8], other: &[u8]) -> usize {
-    let blocks = one.chunks_exact(BLOCK).zip(other.chunks_exact(BLOCK));
+    let blocks = one.as_chunks::<BLOCK>().0.iter().zip(other.as_chunks::<BLOCK>().0);
     let same = BLOCK * blocks.take_while(|(a, b)| a == b).count();
     same + one[same..].iter().zip(&other[same..]).take_while(|(a, b)| a == b).count()
 }

@@ -284,17 +284,17 @@ impl Run {
 /// A sequence of runs, in index order and without gaps. Usually there is just one. The runs are
 /// reference-counted, so a message, record or event that carries them stays small.
 #[derive(Clone, Default, PartialEq, Eq, Hash)]
-pub struct Entries(SmallVec<[Arc<Run>; 1]>);
+pub struct Entries(SmallVec<Arc<Run>, 1>);
 
 impl Entries {
     /// No entries.
     pub const fn new() -> Self {
-        Self(SmallVec::new_const())
+        Self(SmallVec::new())
     }
 
     /// Creates an `Entries` value that holds a single run.
     pub fn one(run: impl Into<Arc<Run>>) -> Self {
-        Self(SmallVec::from_buf([run.into()]))
+        Self(SmallVec::from([run.into()]))
     }
 
     /// Appends a run, which must start right after the last entry.
@@ -353,7 +353,7 @@ impl<R: Into<Arc<Run>>> FromIterator<R> for Entries {
 
 impl IntoIterator for Entries {
     type Item = Arc<Run>;
-    type IntoIter = smallvec::IntoIter<[Arc<Run>; 1]>;
+    type IntoIter = smallvec::IntoIter<Arc<Run>, 1>;
 
     fn into_iter(self) -> Self::IntoIter {
         self.0.into_iter()

@@ -72,7 +72,7 @@ impl Default for ReplicaSettings {
             pending_max: 1 << 16,
             pending_bytes_max: 64 << 20,
             grace: Some(Duration::from_millis(30)),
-            history: Some(Duration::from_secs(60 * 60)),
+            history: Some(Duration::from_hours(1)),
             semantics: SEMANTICS,
             semantics_min: 1,
             #[cfg(feature = "mutants")]

@@ -64,7 +64,7 @@ impl AuditTrail {
     pub(super) fn note_changes<'a>(&mut self, slots: impl Iterator<Item = &'a KeyHistory>) {
         // Write the fields in a fixed order, because the line is hashed and must be identical on all members.
         const ORDER: [&str; 5] = ["put", "delete", "acquire", "release", "roles"];
-        let mut changes: SmallVec<[_; 4]> = slots.map(change_of).collect();
+        let mut changes: SmallVec<_, 4> = slots.map(change_of).collect();
         changes.sort_by_key(|(field, _)| ORDER.iter().position(|other| other == field));
         for list in changes.chunk_by(|one, next| one.0 == next.0) {
             write_name(list[0].0, &mut self.fields);

@@ -281,7 +281,7 @@ impl BackupKeyMap {
         while input.u8()? == super::snapshot::KEY {
             let key = input.range()?;
             let _versions = input.count(KeyVersion::SIZE_MIN)?;
-            keys.insert(KeyBytes::from_slice(&key), KeyVersion::decode(&mut input)?);
+            keys.insert(KeyBytes::from(&key[..]), KeyVersion::decode(&mut input)?);
         }
         input.finish()?;
         Ok(Self { store: store_of_backup(backup), keys })
@@ -310,7 +310,7 @@ impl BackupKeyMap {
             return Err(IMPOSSIBLE);
         }
         let origin = KeyOrigin { create_revision, count, lease };
-        self.keys.insert(KeyBytes::from_slice(key), KeyVersion::new(mod_revision, origin, value));
+        self.keys.insert(KeyBytes::from(&key[..]), KeyVersion::new(mod_revision, origin, value));
         Ok(())
     }
 

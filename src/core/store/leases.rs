@@ -15,7 +15,7 @@ use super::{
 use crate::raft::Index;
 
 /// The maximum time to live of a lease or a key.
-pub(super) const TTL_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
+pub(super) const TTL_MAX: Duration = Duration::from_hours(100 * 365 * 24);
 
 /// The quota that a lease uses, in bytes. Its keys are counted separately.
 pub(super) const LEASE_WEIGHT: u64 = 128;

@@ -19,7 +19,7 @@ const VERSION_WEIGHT: usize = 64;
 const SHARED_FROM: usize = 4096;
 
 /// A key. Short ones are stored without an allocation, which also makes searches faster.
-pub(super) type KeyBytes = SmallVec<[u8; 16]>;
+pub(super) type KeyBytes = SmallVec<u8, 16>;
 
 /// The bytes of a version. They are always copied from their source, because a slice would keep a whole log
 /// entry or snapshot in memory.
@@ -214,7 +214,7 @@ impl EarlierVersions {
 
 impl KeyHistory {
     pub(super) fn new(key: &[u8], latest: KeyVersion) -> Self {
-        Self { key: KeyBytes::from_slice(key), latest, earlier: EarlierVersions::default() }
+        Self { key: KeyBytes::from(key), latest, earlier: EarlierVersions::default() }
     }
 
     /// Returns a copy of the key as `Bytes`.

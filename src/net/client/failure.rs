@@ -19,7 +19,7 @@ pub enum ClientFailure {
         was_unavailable: bool,
     },
     /// The request may have taken effect, or may still do so. The text says who has not answered, if that is known.
-    #[error("the outcome is unknown: no answer came in time, and the request may have taken effect{}", .0.as_ref().map(|why| format!("; {why}")).unwrap_or_default())]
+    #[error("the outcome is unknown: no answer came in time, and the request may have taken effect{}", .0.as_ref().map_or_default(|why| format!("; {why}")))]
     Unknown(Option<String>),
     /// Only the leader accepts this request, and the member that received it is not the leader.
     #[error("the member that was asked is not the leader of term {term}")]

@@ -78,7 +78,7 @@ pub(super) const LARGE: usize = 64 << 10;
 /// The connection is closed when this many bytes of replies are queued, because the client is not reading.
 const OUT_BYTES_MAX: usize = 256 << 20;
 /// The longest grace period, for which the member remembers a connection that has ended.
-const GRACE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+const GRACE_MAX: Duration = Duration::from_hours(24);
 
 impl ServedConnection {
     pub(super) fn new(

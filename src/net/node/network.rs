@@ -141,7 +141,7 @@ impl AgreedConnection {
     fn new(socket: KnownSocket, stream: NetworkStream, agreement: Agreement) -> Self {
         let certificate = stream.certificate();
         let is_secret_tls = matches!(stream, NetworkStream::SecretTls(_));
-        let exit = stream.tcp().map(ExitWatch::new).unwrap_or_default();
+        let exit = stream.tcp().map_or_default(ExitWatch::new);
         let (receiving, sending) = stream.split();
         Self { _socket: socket, receiving, sending, agreement, certificate, is_secret_tls, exit }
     }

@@ -241,7 +241,7 @@ impl Backends {
     /// more requests.
     pub(super) fn may_repeat(&self) -> bool {
         let pay = |budget| (budget >= COST).then_some(budget - COST);
-        self.budget.fetch_update(Ordering::Relaxed, Ordering::Relaxed, pay).is_ok()
+        self.budget.try_update(Ordering::Relaxed, Ordering::Relaxed, pay).is_ok()
     }
 
     /// Starts the health checks and lookups that are due, forgets removed backends, and closes old

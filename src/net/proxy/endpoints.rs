@@ -116,8 +116,7 @@ impl Backend {
 
     pub(super) async fn connect(&self, dialer: &Dialer, greeting: Greeting<'_>) -> io::Result<Stream> {
         let version = dialer.settings.writes_preface;
-        let preface =
-            version.map(|version| preface::write(version, greeting.ends.copied())).unwrap_or_default();
+        let preface = version.map_or_default(|version| preface::write(version, greeting.ends.copied()));
         let connecting = async {
             if let Some(path) = socket_path(&self.address) {
                 let mut stream = UnixStream::connect(path).await?;

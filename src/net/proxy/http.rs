@@ -184,7 +184,7 @@ impl Conversation<'_> {
         let mut has_begun = false;
         loop {
             // Some clients send an extra CRLF after a body.
-            let blank = self.input.chunks_exact(2).take_while(|pair| pair == b"\r\n").count();
+            let blank = self.input.as_chunks::<2>().0.iter().take_while(|pair| *pair == b"\r\n").count();
             self.input.drain(..2 * blank);
             if !self.input.is_empty() {
                 let is_first = !std::mem::replace(&mut has_begun, true);

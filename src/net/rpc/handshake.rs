@@ -305,7 +305,7 @@ pub(crate) async fn accept(
     let opening: WireHello = decode(theirs.clone())?;
     // A client that has a per-user secret proves that it knows that secret. Derive the expected per-user
     // secret from the cluster's secret.
-    let mut accepted = secret.map(Secret::accepted).unwrap_or_default();
+    let mut accepted = secret.map_or_default(Secret::accepted);
     if let Some(user) = opening.hello.user() {
         accepted = accepted.iter().map(|secret| Secret::new(secret.named(user).as_bytes())).collect();
     }

@@ -82,7 +82,7 @@ impl<'a> Protection<'a> {
             Self::Plain(secret) | Self::Certificates(_, secret) => secret,
             Self::Secret(secret) => Some(secret),
         };
-        let mut secrets = secret.map(Secret::accepted).unwrap_or_default().into_iter();
+        let mut secrets = secret.map_or_default(Secret::accepted).into_iter();
         loop {
             match dial(self, secrets.next()).await {
                 Err(HandshakeError::ByPeer(HandshakeRefusal::Secret)) if secrets.len() > 0 => {}

@@ -114,7 +114,7 @@ fn one_watch_request_gets_an_answer_for_each_change() {
     assert!(last.iter().any(|replied| replied.id == watch + 1 && replied.reply == Ok(MemberAnswer::Done)));
     put("a/4");
     let mut after = last.iter().filter(|replied| replied.id == watch).map(|replied| replied.reply.is_ok());
-    assert!(after.next().or_else(|| next(&mut watching).map(|_| true)) != Some(true));
+    assert_ne!(after.next().or_else(|| next(&mut watching).map(|_| true)), Some(true));
     assert_eq!(
         watching.ask(MemberRequest::Hold { lease: 1, attachment: 1 }),
         Some(Ok(MemberAnswer::Done)),

@@ -710,7 +710,7 @@ impl Plain {
         ttl: Duration,
         home: u64,
     ) -> Result<CommandOutcome, StoreRefusal> {
-        if ttl.is_zero() || ttl > Duration::from_secs(100 * 365 * 24 * 60 * 60) {
+        if ttl.is_zero() || ttl > Duration::from_hours(100 * 365 * 24) {
             return Err(StoreRefusal::BadTtl);
         }
         if self.leases.contains_key(&lease) {

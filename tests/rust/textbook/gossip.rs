@@ -22,7 +22,7 @@ struct Judge {
 
 impl WorldWatch<Gossip, NoApplication> for Judge {
     fn recovered(&mut self, _at: Instant, node: NodeId, records: &[Versioned]) -> Result<(), Violation> {
-        self.current.insert(node, records.last().map(|last| last.version).unwrap_or_default());
+        self.current.insert(node, records.last().map_or_default(|last| last.version));
         Ok(())
     }
 

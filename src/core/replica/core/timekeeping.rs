@@ -166,8 +166,7 @@ impl Replica {
         let term = self.raft.term();
         let is_first = self.clock.is_unwritten_in(term);
         let is_alone = self.is_only_voter();
-        let times =
-            self.leader_time(now).map(|time| self.clock.take(now, term, time, is_alone)).unwrap_or_default();
+        let times = self.leader_time(now).map_or_default(|time| self.clock.take(now, term, time, is_alone));
         let identity = if is_first { self.identity(now) } else { None };
         let has_time = self.settings.semantics >= DEADLINES_FROM;
         let can_elapse = self.releases.present >= AGREED_TIME_FROM || self.is_time_unknown();

@@ -250,7 +250,7 @@ impl WorkScheduler {
         if let Some((task, _)) = self.failures.remove(&path) {
             self.change_task(&task, |items| items.failed -= 1);
         }
-        let job = key.map(|key| JobHead::of(key.value)).unwrap_or_default();
+        let job = key.map_or_default(|key| JobHead::of(key.value));
         if let Some(key) = key {
             let task = self.task_name(&job.task);
             self.change_task(&task, |items| items.failed += 1);

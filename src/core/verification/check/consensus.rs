@@ -34,7 +34,7 @@ pub struct ConsensusChecker {
 }
 
 /// The term and chain hash of every entry that any log has ever held at one index.
-type Versions = SmallVec<[(u64, u64); 1]>;
+type Versions = SmallVec<(u64, u64), 1>;
 
 #[derive(Clone, Copy, Debug)]
 struct CommittedEntry {

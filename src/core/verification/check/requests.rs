@@ -29,7 +29,7 @@ struct JudgedCommand {
     /// How many requests for the command were not refused, and so may have had an effect.
     open: usize,
     /// The indexes at which the command took effect.
-    applied: SmallVec<[u64; 1]>,
+    applied: SmallVec<u64, 1>,
 }
 
 impl RequestChecker {

@@ -61,7 +61,7 @@ struct LinkState {
     /// The faults that no longer affect the link.
     healed: HealedFaults,
     /// The active faults on this link, by index in the plan.
-    faults: SmallVec<[u32; 4]>,
+    faults: SmallVec<u32, 4>,
 }
 
 /// An active network fault, with its own random generator.

@@ -244,7 +244,7 @@ impl NetworkTask {
             |error: &HandshakeError| matches!(error, HandshakeError::ByPeer(HandshakeRefusal::Full));
         // A single member may be misconfigured, so the client gives up only if all members refuse it.
         if errors.iter().all(HandshakeError::is_permanent) {
-            let why = errors.last().map(ToString::to_string).unwrap_or_default();
+            let why = errors.last().map_or_default(ToString::to_string);
             self.give_up_all(&ReplicaError::Unauthorized(why));
         } else if is_first && self.waits && errors.iter().all(is_full) {
             // All members have reached their limit of clients. That is an error only for the first connection. A

@@ -208,8 +208,7 @@ impl Driver {
         // a majority among themselves, so the list must not suggest that one of them can be stopped.
         let is_promoted = |id| !membership.is_joint() || membership.outgoing().contains(&id);
         let info = |id| {
-            let (name, address) =
-                self.network.find(id).map(|known| (known.name, known.address)).unwrap_or_default();
+            let (name, address) = self.network.find(id).map_or_default(|known| (known.name, known.address));
             MemberInfo { id, name, address, vote: membership.weight(id).filter(|_| is_promoted(id)) }
         };
         membership.members().into_iter().map(info).collect()

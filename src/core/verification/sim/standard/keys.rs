@@ -61,7 +61,7 @@ impl KeyWrites {
 
     fn restore(&mut self, snapshot: &Snapshot) {
         let bytes = self.snapshots.get(&snapshot.id).map_or(&[][..], Vec::as_slice);
-        let puts = bytes.chunks_exact(16).filter_map(PutKey::from_bytes);
+        let puts = bytes.as_chunks::<16>().0.iter().filter_map(|put| PutKey::from_bytes(put));
         self.values = puts.map(|put| (put.key, put.operation)).collect();
         self.applied = snapshot.id.last;
     }
