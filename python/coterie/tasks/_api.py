@@ -33,7 +33,7 @@ from coterie.tasks._batches import Arguments, Batches, JobOptions
 from coterie.tasks._cells import may_replace_task, note_task, with_hook
 from coterie.tasks._counts import count_tasks
 from coterie.tasks._draining import Drain
-from coterie.tasks._jobs import Job, new_jobs
+from coterie.tasks._jobs import Job
 from coterie.tasks._modules import HasStore, running_module
 from coterie.tasks._plans import Plan, plan_for
 from coterie.tasks._records import Failure, JobInfo, failures_of, list_jobs
@@ -517,8 +517,7 @@ class Task(Generic[P, R_co]):
         QuotaError
             If less than an eighth of the store is free.
         """
-        batches = self._new_batches([(args, kwargs)])
-        return new_jobs(self._store, batches.store(), has_rules=batches.have_rules)[0]
+        return Job(self._store, *self._new_batches([(args, kwargs)]).store())
 
     @overload
     async def aenqueue(self: Task[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> Job[R]: ...
@@ -549,8 +548,7 @@ class Task(Generic[P, R_co]):
         ...     asyncio.run(main(Tasks("numbers", client)))
         (3, 1)
         """
-        batches = self._new_batches([(args, kwargs)])
-        return new_jobs(self._store, await batches.store_in_loop(), has_rules=batches.have_rules)[0]
+        return Job(self._store, *await self._new_batches([(args, kwargs)]).store_in_loop())
 
     @overload
     def enqueue_many(
@@ -577,7 +575,7 @@ class Task(Generic[P, R_co]):
         """
         batches = self._new_batches(self._calls_of(arguments))
         with batches.reporting():
-            return new_jobs(self._store, batches.store(), has_rules=batches.have_rules)
+            return [Job(self._store, id) for id in batches.store()]
 
     @overload
     async def aenqueue_many(
@@ -589,7 +587,7 @@ class Task(Generic[P, R_co]):
         """Do as `enqueue_many` does, without blocking the event loop while the jobs are stored."""
         batches = self._new_batches(self._calls_of(arguments))
         with batches.reporting():
-            return new_jobs(self._store, await batches.store_in_loop(), has_rules=batches.have_rules)
+            return [Job(self._store, id) for id in await batches.store_in_loop()]
 
     def _new_batches(self, calls: list[Arguments]) -> Batches:
         return Batches(self._store, self._latest_spec(), JobOptions(**self._options), calls)

@@ -17,7 +17,7 @@ from coterie.tasks import _framework as framework, _loops as loops
 from coterie.tasks._current import current_run
 from coterie.tasks._new_jobs import ARGUMENTS_MAX, NewJob
 from coterie.tasks._store import JobStore, TaskSpec
-from coterie.tasks._values import JobReference, call_in, is_in_queue, probable_key
+from coterie.tasks._values import JobReference, call_in, is_in_queue
 
 # Each job has two steps: its item and its ticket.
 _JOBS_MAX = STEPS_MAX // 2
@@ -58,11 +58,6 @@ class Batches:
         # The ids of the jobs that are stored, and the number of those that are being sent.
         self._ids: list[str] = []
         self._sending = 0
-
-    @property
-    def have_rules(self) -> bool:
-        """Whether the jobs are among those with a line or rules, judging by the first."""
-        return any(job.item.key.startswith(self._store.keys.item_prefixes[1]) for job in self._jobs[:1])
 
     def store(self) -> list[str]:
         """Store the jobs, and return their ids."""
@@ -155,10 +150,10 @@ class Batches:
         allowance = {"allow_failures": True} if self._options.allow_failures else {}
         return with_rules(value, {**rules, **allowance, "needs": ids})
 
-    def _unkept(self, needs: Sequence[JobReference]) -> dict[str, bytes]:
-        """Return the jobs whose results do not stay anyway, each with the key that its item probably has."""
+    def _unkept(self, needs: Sequence[JobReference]) -> frozenset[str]:
+        """Return the jobs whose results do not stay anyway."""
         kept = self._parent.kept if self._parent and self._parent.store is self._store else ()
-        return {job.id: probable_key(job) for job in needs if job.id not in kept}
+        return frozenset(job.id for job in needs if job.id not in kept)
 
     def _record_for(self, job: NewJob, call: bytes) -> bytes:
         if self._parent is None:

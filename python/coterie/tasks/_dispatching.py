@@ -14,12 +14,13 @@ from queue import Empty, SimpleQueue
 from typing import Any
 
 from coterie._cluster.connect.interface_sync import WorkItem
-from coterie._cluster.recipes.queues.items import return_later
+from coterie._cluster.recipes.queues.items import return_later, stored_item_of
 from coterie._cluster.recipes.queues.workers import Result
 from coterie.exceptions import WorkerDiedError
 from coterie.tasks._processes import JobProcess, Loss
 from coterie.tasks._running import Outcome, outcome_of
 from coterie.tasks._settling import Ending, Settler, Try
+from coterie.tasks._states import is_running
 
 _log = logging.getLogger("coterie.tasks")
 # Returns a job to the queue at once, without using up a try.
@@ -128,17 +129,28 @@ class Dispatcher:
             free = self._count_free() if takes and not self._worker.stopping.is_set() else 0
             self._reserved += free
         items: list[WorkItem] = []
+        try:
+            yield free, items
+        finally:
+            # Chores take requests, for which no job should wait.
+            chores = [item for item in items if not is_running(stored_item_of(item))]
+            try:
+                self._begin([item for item in items if item not in chores] if chores else items, free)
+            finally:
+                if chores:
+                    self._begin(chores, 0)
+
+    def _begin(self, items: list[WorkItem], reserved: int) -> None:
         tries = []
         begun = 0
         try:
-            yield free, items
             for begun, item in enumerate(items, 1):  # noqa: B007 - used after an error
                 if (current := self._settler.begin(item)) is not None:
                     tries.append(current)
         finally:
             for item in items[begun:]:
                 return_later(item)
-            self._start(tries, free)
+            self._start(tries, reserved)
 
     def _count_free(self) -> int:
         if self._used + self._reserved == self._slots or self._is_closed:

@@ -176,7 +176,7 @@ def _release(store: JobStore, jobs: dict[str, NewJob]) -> None:
         ids = store.enqueue(free)
     except TaskError:
         # An argument was absorbed by a job whose result is gone. A worker fails the jobs that need it.
-        ids = store.enqueue([job._replace(arguments={}) for job in free])
+        ids = store.enqueue([job._replace(arguments=frozenset()) for job in free])
     for job, id in zip(free, ids, strict=True):
         if id != job.id:  # its id now stands for a job that no rollback of ours may cancel
             del jobs[job.id]

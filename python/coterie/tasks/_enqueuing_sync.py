@@ -14,12 +14,18 @@ from coterie._cluster.recipes.queues.producers_sync import Producer
 from coterie.exceptions import TaskError, UnavailableError
 from coterie.tasks._new_jobs import NewJob, Pins, fits, size_of_steps
 from coterie.tasks._requests_sync import read_job
+from coterie.tasks._states import JobState
 
 if TYPE_CHECKING:
     from coterie.tasks._store import JobStore
 
 # Seconds for which the results of a job's arguments are kept, while the job itself is not stored yet.
 _HOLD_TTL = 3600.0
+# Each pin has two steps: a write, and a read.
+_PINS_MAX = STEPS_MAX // 2
+# From this many jobs on, their results are looked for in a range of at most so many keys for each.
+_SCAN_MIN = 8
+_SCAN_FACTOR = 4
 
 
 class Enqueuer:
@@ -40,7 +46,7 @@ class Enqueuer:
             count = self._producer.add_alike([job.item for job in jobs])
             return [job.id for job in jobs[:count]]
         ids = {job.id: job.id for job in jobs}
-        pins = Pins(self._keys, {id: key for job in jobs for id, key in job.arguments.items()})
+        pins = Pins(self._keys, [id for job in jobs for id in job.arguments])
         while jobs:
             conditions: list[Compare] = []
             steps: list[Step] = []
@@ -112,8 +118,8 @@ class Enqueuer:
         kv = self._context.kv
         kv.put(hold, " ".join(ids), ttl=_HOLD_TTL)
         try:
-            for at in range(0, len(ids), STEPS_MAX):
-                self._pin(pins, ids[at : at + STEPS_MAX])
+            for at in range(0, len(ids), _PINS_MAX):
+                self._pin(pins, ids[at : at + _PINS_MAX])
         except TaskError:
             kv.delete(hold)
             raise
@@ -125,22 +131,35 @@ class Enqueuer:
         return False
 
     def _pin(self, pins: Pins, ids: list[str]) -> None:
-        """Keep the outcomes of some jobs. Those that end meanwhile make the transactions smaller."""
-        conditions, steps = pins.transaction(ids)
-        if len(ids) == 1 or fits(conditions, steps):
-            self._store.space.written += size_of_steps(steps)
-            if (self._context.core.transaction(conditions, steps, [], self._context.timeout))[0]:
-                return
-            self._read(pins, pins.live(ids))
-        live = pins.live(ids)
-        parts = (
-            [live, [id for id in ids if id not in live]]
-            if 0 < len(live) < len(ids)
-            else [ids[::2], ids[1::2]]
-        )
-        for part in filter(None, parts):
-            self._pin(pins, part)
+        """Keep the outcomes of some jobs. Whoever ends one after its pin stores its outcome, so no step is repeated."""
+        transaction, timeout = self._context.core.transaction, self._context.timeout
+        if live := pins.live(ids):
+            conditions, steps = pins.transaction(live)
+            reads: list[Step] = [("get", self._keys.tickets + id.encode(), False) for id in live]
+            are_live, replies, _ = transaction(conditions, steps, [*reads, *steps], timeout)
+            self._read(
+                pins, [id for id, ticket in zip(live, replies, strict=False) if not (are_live or ticket)]
+            )
+        still_live = {*pins.live(ids)}
+        _, copies = pins.transaction([id for id in ids if id not in still_live])
+        while copies:
+            count = len(copies)
+            while count > 1 and not fits([], copies[:count]):
+                count //= 2
+            self._store.space.written += size_of_steps(copies[:count])
+            transaction([], copies[:count], [], timeout)
+            del copies[:count]
 
     def _read(self, pins: Pins, ids: list[str]) -> None:
+        """Learn the states of some jobs. One request finds most results, unless many others lie between them."""
+        results: dict[str, bytes] = {}
+        if len(ids) >= _SCAN_MIN:
+            prefix = self._store.key("result", "")
+            start, end = prefix + min(ids), f"{prefix}{max(ids)}/"
+            entries = self._context.kv.range(prefix, start=start, end=end, limit=_SCAN_FACTOR * len(ids))
+            results = {entry.key.rpartition(b"/")[2].decode(): entry.value for entry in entries}
         for id in ids:
-            pins.note(id, read_job(self._context, self._store, id, tells_running=False))
+            if id in results:
+                pins.note(id, JobState(id, "done", 0, result=results[id]))
+            else:
+                pins.note(id, read_job(self._context, self._store, id, tells_running=False))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from datetime import timedelta
-from typing import Any, Generic, TypeVar, cast
+from typing import Generic, TypeVar, cast
 
 from coterie._base.awaitables import in_thread
 from coterie._cluster.client.arguments import wait_timeout
@@ -149,14 +149,6 @@ class Job(JobReference, Generic[R]):
 
     def __repr__(self) -> str:
         return f"<Job {self.id} of {self._store!r}>"
-
-
-def new_jobs(store: JobStore, ids: list[str], *, has_rules: bool) -> list[Job[Any]]:
-    """Return the jobs that were enqueued just now."""
-    jobs: list[Job[Any]] = [Job(store, id) for id in ids]
-    for job in jobs if has_rules else ():
-        job._has_rules = True  # noqa: SLF001 - a class of this module
-    return jobs
 
 
 JobStore.job_type = Job

@@ -3,30 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from types import MappingProxyType
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from coterie._cluster.client.cores import STEPS_MAX, Compare, Step
 from coterie._cluster.recipes.queues.backlog import REQUEST_MAX, Layout, StoredItem, rules_of, with_rules
 from coterie.exceptions import TaskError
 from coterie.tasks._states import JobState, moved_outcome, stored_outcome
 
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
 #: The most jobs that one job may have among its arguments, and the most children of one try that a retry recognizes.
 ARGUMENTS_MAX = 10_000
 # An upper estimate of the bytes that a step needs besides its key and its value.
 _STEP_OVERHEAD = 256
-_NO_ARGUMENTS: Mapping[str, bytes] = MappingProxyType({})
 
 
 class NewJob(NamedTuple):
     """A job that is about to be stored."""
 
     item: StoredItem
-    #: The jobs among its arguments whose results nothing keeps yet, each with the key that its item probably has.
-    arguments: Mapping[str, bytes] = _NO_ARGUMENTS
+    #: The jobs among its arguments whose results nothing keeps yet.
+    arguments: frozenset[str] = frozenset()
     #: With ``key=``: the start of the ids of all jobs that have that key.
     group: str = ""
     unique_for: float | None = None
@@ -46,9 +41,6 @@ class NewJob(NamedTuple):
         value = with_rules(item.value, rules_of(item.value) | rules)
         return self._replace(item=item._replace(key=keys.item_prefixes[1] + item.name, value=value))
 
-    def __reduce__(self) -> tuple[object, ...]:
-        return NewJob, (self.item, dict(self.arguments), *self[2:])
-
 
 class Pins:
     """Builds the writes that keep the outcomes of some jobs, from what is known of those jobs.
@@ -56,10 +48,10 @@ class Pins:
     A job that has not ended gets its key ``needed/``, on condition that this is still so. The outcome of any other is copied.
     """
 
-    def __init__(self, keys: Layout, guesses: dict[str, bytes]) -> None:
+    def __init__(self, keys: Layout, ids: Collection[str]) -> None:
         self._keys = keys
-        # The key of the item or the failure of each job that has one, and the outcomes of the others.
-        self._live = guesses
+        # For each job that is not known to have ended, a key that shows this. And the outcomes of the others.
+        self._live = {id: keys.tickets + id.encode() for id in ids}
         self._ended: dict[str, bytes] = {}
         # For each job that another one stands for, the id of that one.
         self._moved: dict[str, str] = {}

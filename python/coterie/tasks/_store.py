@@ -258,9 +258,10 @@ class JobStore:
         return self._client
 
     def _is_real_site(self) -> bool:
-        """Return whether the jobs of a test might reach the site's workers."""
+        """Return whether this store belongs to a site, whose workers might get the jobs of its tests."""
         is_in_memory = simulated.current.process is not None or (self.url or "").startswith("memory:")
-        return not (self.has_own_client or is_in_memory)
+        belongs_to_site = self.imports_tasks or self.waits_for_commit or self.url is not None
+        return belongs_to_site and not (self.has_own_client or is_in_memory)
 
     def _connect(self) -> Client:
         if self.url is not None:

@@ -50,18 +50,11 @@ class JobReference:
 
     id: str
     _store: JobStore
-    # Whether the job is known to have a line or rules.
-    _has_rules = False
 
 
 def is_in_queue(job: JobReference, store: JobStore) -> bool:
     """Return whether a job belongs to the queue of a store."""
     return job._store.home == store.home  # noqa: SLF001 - a class of this module
-
-
-def probable_key(job: JobReference) -> bytes:
-    """Return the key that a job's item probably has."""
-    return job._store.keys.item_prefixes[job._has_rules] + job.id.encode()  # noqa: SLF001 - a class of this module
 
 
 def encode_job(

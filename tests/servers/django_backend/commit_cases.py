@@ -80,7 +80,7 @@ def test_a_job_is_stored_at_once_and_starts_after_the_last_commit(command):
 
 def test_without_the_argument_a_job_ignores_the_transaction():
     with rolled_back():
-        Tasks("shop").task(echo.__wrapped__).enqueue("alert")
+        Tasks("shop", tasks.client).task(echo.__wrapped__).enqueue("alert")
         assert work() == ["alert"]
 
 

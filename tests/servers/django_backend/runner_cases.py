@@ -45,7 +45,6 @@ class Draining(SimpleTestCase):
 
     def test_a_job_that_no_test_drains_stays_in_memory(self):
         remind.using(backend="patient").enqueue("left behind")
-        greet.enqueue("left behind")
         addressed.task(abs).enqueue(1)
 
     def test_a_drain_runs_the_failures_that_a_test_retries(self):
