@@ -6,6 +6,7 @@
 # The worker's process: `_worker` has a thread for each process, which `_processes` starts and watches by a `_plans.Plan`.
 # `_dispatching` takes the jobs for their slots. `_settling` begins each try and stores its end, of which `_events` tells
 # the log and `_metrics`. `_schedules` enqueues periodic jobs.
+# `_results` stores a success, and `_refusals` gives back a job that cannot start.
 # `_chores` reads the results that a job needs, or ends it unrun, and `_endings` has the transactions for such ends.
 # The store's scheduler decides which jobs may start, and `_counts` tells why the others wait.
 # A job's process: `_child` is its main function, `_shared_child` fills several slots, and `_running` calls hooks and task.
@@ -33,11 +34,12 @@ from typing import TYPE_CHECKING
 
 from coterie._base import exports
 from coterie._cluster.recipes.queues.survey import TaskCounts
-from coterie.tasks._api import Task, Tasks
+from coterie.tasks._api import Tasks
 from coterie.tasks._current import RunningJob, current_job
 from coterie.tasks._jobs import Job
 from coterie.tasks._records import Failure, JobInfo
 from coterie.tasks._running import Fail, Postpone
+from coterie.tasks._task import Task
 
 __all__ = [
     "Fail",

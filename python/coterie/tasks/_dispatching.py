@@ -237,7 +237,7 @@ class Dispatcher:
         if process.slots > 1:
             self._writes.put((tries, []))
         else:  # here, because `_on_end` may store the end before the other thread gets to the start
-            self._worker.guard(functools.partial(self._settler.store_starts, tries))
+            self._worker.guard(functools.partial(self._settler.results.store_starts, tries))
 
     def _on_end(self, process: JobProcess, endings: list[Ending]) -> None:
         if process.slots > 1:
@@ -320,7 +320,7 @@ class Dispatcher:
                 endings += more[1]
             ended = {current for current, _ in endings}
             if running := [current for current in running if current not in ended]:
-                self._worker.guard(functools.partial(self._settler.store_starts, running))
+                self._worker.guard(functools.partial(self._settler.results.store_starts, running))
             self._worker.guard(functools.partial(self._settler.end, endings, self._finish_and_fill_slots))
             with self._changed:
                 self._held -= len(endings)

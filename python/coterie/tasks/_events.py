@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable
 from typing import NamedTuple
 
+from coterie.tasks._exceptions import rebuild_exception
 from coterie.tasks._running import Outcome
 
 _log = logging.getLogger("coterie.tasks")
@@ -30,6 +31,11 @@ class TryEnd(NamedTuple):
 
 
 Listener = Callable[[TryEnd], None]
+
+
+def error_of(outcome: Outcome) -> BaseException | None:
+    """Return the exception with which a try has ended, if any."""
+    return None if outcome.exception is None else rebuild_exception(outcome.exception)
 
 
 def report_to_sentry(end: TryEnd) -> None:

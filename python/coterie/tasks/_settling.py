@@ -4,18 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import json
 import logging
 import os
-import random
 import socket
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from math import inf
 from typing import Any
 
-from coterie._cluster.client.cores import OUTAGES, STEPS_MAX, Compare, Step
+from coterie._cluster.client.cores import OUTAGES
 from coterie._cluster.client.threads import try_spawn
 from coterie._cluster.connect.interface_sync import WorkItem, WorkQueue
 from coterie._cluster.recipes.caches.results import size_of
@@ -26,56 +23,38 @@ from coterie._cluster.recipes.queues.backlog import (
     Return,
     Rewrite,
     StoredItem,
-    due_after,
-    refused_ticket,
     rules_of,
     task_of,
-    unchanged,
 )
 from coterie._cluster.recipes.queues.items import count_as_try, return_later, stored_item_of
-from coterie._cluster.recipes.queues.queues_sync import consumer_of
+from coterie._cluster.recipes.queues.queues_sync import consumer_of, end_item
 from coterie._cluster.recipes.queues.workers import BATCH_MAX, BatchTaker, Result
 from coterie.exceptions import (
     CompactedError,
     CoterieError,
     LockLostError,
-    QuotaError,
     RequestError,
-    StoppedError,
 )
 from coterie.tasks import _endings as ends, _steering as steering
 from coterie.tasks._chores import Cancel, Chores, Verdict
 from coterie.tasks._events import (
     Listener,
     TryEnd,
+    error_of,
     escape_line,
-    escape_lines,
     log_end,
-    log_error,
     report_to_sentry,
 )
-from coterie.tasks._exceptions import rebuild_exception
-from coterie.tasks._records import encode_record
+from coterie.tasks._refusals import Refusals
+from coterie.tasks._results import INTERVAL, Results
 from coterie.tasks._running import LOST_WORKER, Outcome
 from coterie.tasks._schedules import is_too_late
-from coterie.tasks._states import dropped_outcome
 from coterie.tasks._store import Attempt, JobStore
-from coterie.tasks._values import to_json
 
 _log = logging.getLogger("coterie.tasks")
-#: The retry interval during an outage, in seconds.
-INTERVAL = 1.0
 #: Seconds after which the start of a try is stored. A shorter try needs only the write of its end.
 START_DELAY = 0.01
-# A job that cannot start here waits for a tenth of the time that this has lasted, within these bounds in seconds.
-_WAIT_MIN = 1.0
-_WAIT_MAX = 30.0
-# Such jobs come back at least this many seconds apart, so that a backlog of them leaves time for other jobs.
-_SPACING = 0.01
-# Seconds between two log records about jobs that cannot start for the same reason.
-_LOG_INTERVAL = 60.0
-# The most starts of tries, and the most bytes of their ends, that one request stores.
-_STARTS_MAX = STEPS_MAX // 4
+# The most bytes of the ends of tries that one request stores.
 _BATCH_BYTES_MAX = REQUEST_MAX // 2
 # An upper estimate of the bytes that the end of a job needs besides its values.
 _END_OVERHEAD = 1024
@@ -119,7 +98,7 @@ class Try:
 
     def store_start(self) -> None:
         """Add this try to the job's history."""
-        self._settler.store_starts([self])
+        self._settler.results.store_starts([self])
 
 
 #: A try, and how it has ended.
@@ -135,13 +114,14 @@ class Settler:
         self, store: JobStore, queue: WorkQueue, aborted: threading.Event, *, skips_delays: bool = False
     ) -> None:
         self._store = store
-        self._aborted = aborted
         self._skips_delays = skips_delays
         self._worker = f"{socket.gethostname()}:{os.getpid()}"
         self.queue = queue
         self.taker = BatchTaker(queue)
         self._chores = Chores(store, queue)
-        consumer_of(queue).on_obstacles = self._log_obstacles
+        self.results = Results(store, aborted)
+        self._refusals = Refusals(store)
+        consumer_of(queue).on_obstacles = self._refusals.log_obstacles
         consumer_of(queue).failure_of = self._failure_of_lost
         #: Called with each job that is given back, because it waits for a job of which the scheduler does not know.
         self.on_blocked: Callable[[str], None] = lambda _: None
@@ -149,11 +129,6 @@ class Settler:
         #: The tries that have begun and not ended, by job. The lock also guards their lists of items.
         self.running: dict[str, Try] = {}
         self._lock = threading.Lock()
-        # For each reason why jobs cannot start: when it first occurred, and when it was last logged.
-        self._obstacles: dict[str, tuple[float, float]] = {}
-        self._last_return = 0.0
-        # For each task and each of the scheduler's reasons, when it was last logged.
-        self._logged: dict[tuple[str, str], float] = {}
 
     def run(self, item: WorkItem, runner: Callable[[Try], Outcome]) -> None:
         """Run one try of a job, and finish its item or give it back."""
@@ -185,7 +160,7 @@ class Settler:
                 self._obey(current, Cancel("it is too late"))
                 return None
             if item.tries > 1:
-                current.attempt.history.extend(self._history(job, item.tries))
+                current.attempt.history.extend(self.results.history(job, item.tries))
                 current.follows_loss = self._was_held(stored)
                 current.last_error = (
                     LOST_WORKER.reason if current.follows_loss else self._note(job, "error").decode()
@@ -215,10 +190,10 @@ class Settler:
                 "%s %s is canceled, because %s", escape_line(task_of(stored.value)), job, verdict.reason
             )
             steps = steering.cancellation(self._store, stored.untried(), self._note(job, "progress"))
-            self._end_items(current, functools.partial(_end, Rewrite(steps, None)))
+            self._end_items(current, functools.partial(end_item, Rewrite(steps, None)))
             steering.cancel_relatives(self._store, job, [], functools.partial(self._chores.links, revision=0))
         else:
-            self._end_items(current, functools.partial(_end, verdict))
+            self._end_items(current, functools.partial(end_item, verdict))
             if isinstance(verdict, Return) and not verdict.has_failed:
                 self.on_blocked(job)
         return False
@@ -227,18 +202,6 @@ class Settler:
         with contextlib.suppress(*OUTAGES):
             return self._store.client.kv.get(self._store.keys.note(job, name)) or b""
         return b""
-
-    def store_starts(self, tries: Sequence[Try]) -> None:
-        """Add running tries to the histories of their jobs."""
-        if not self._store.keeps_history:
-            return
-        for at in range(0, len(tries), _STARTS_MAX):
-            batch = tries[at : at + _STARTS_MAX]
-            try:
-                self._store.commit([], [*map(self._history_step, batch)])
-            except (RequestError, *OUTAGES):
-                for each in batch:
-                    self._keep_history(each)
 
     def _was_held(self, item: StoredItem) -> bool:
         """Return whether an item still named a consumer when it was taken, as it does after the loss of a worker."""
@@ -297,7 +260,7 @@ class Settler:
 
     def emit(self, job: str, task: str, number: int, outcome: Outcome, seconds: float | None) -> TryEnd:
         """Tell the listeners of the end of a try."""
-        end = TryEnd(self._store.public_id(job), task, number, outcome, seconds, _error_of(outcome))
+        end = TryEnd(self._store.public_id(job), task, number, outcome, seconds, error_of(outcome))
         for listener in self.listeners:
             listener(end)
         return end
@@ -379,23 +342,11 @@ class Settler:
         for batch in _split_into_batches(endings):
             # `_finish` deals with whatever goes wrong: a full store, an outage, or a lost item.
             with contextlib.suppress(RequestError, *OUTAGES):
-                values = [self._values_to_keep(*each) for each in batch]
+                values = [self.results.values_to_keep(*each) for each in batch]
                 self._store.make_room(sum(size_of(key, value) for each in values for key, value, _ in each))
                 removed = finish([(it.items[0], kept) for (it, _), kept in zip(batch, values, strict=True)])
                 finished.update(it for (it, _), is_removed in zip(batch, removed, strict=True) if is_removed)
         return finished
-
-    def _values_to_keep(self, current: Try, outcome: Outcome) -> list[tuple[str, bytes, float]]:
-        store = self._store
-        job = current.attempt.job
-        values = [(store.key("result", job), outcome.result, store.result_ttl)]
-        if store.keeps_history:
-            values.append(
-                (store.key("history", job), _encode_history(current, is_last=True), store.result_ttl)
-            )
-        else:
-            values.append((store.key("record", job), _encode_record(current, outcome), store.result_ttl))
-        return values
 
     def _finish_only(self, results: Sequence[Result]) -> Sequence[bool]:
         return self.taker.exchange(results, 0)[0]
@@ -404,22 +355,19 @@ class Settler:
         store = self._store
         stored = stored_item_of(item)
         if outcome.kind == "done":
-            (self._forward if outcome.returned else self._finish)(item, current, outcome)
+            (self.results.forward if outcome.returned else self.results.finish)(item, current, outcome)
         elif outcome.has_children is not None:
-            _end(ends.postponement(store, stored, outcome.delay, has_children=outcome.has_children), item)
-        elif outcome.kind in (
-            "postponed",
-            "canceled",
-        ):  # the item of a canceled job has changed, so this fails
-            item.postpone(outcome.delay)
+            end_item(ends.postponement(store, stored, outcome.delay, has_children=outcome.has_children), item)
+        elif outcome.kind in ("postponed", "canceled"):
+            item.postpone(outcome.delay)  # it fails for a canceled job, whose item has changed
         elif outcome.kind in ("unknown", "not started"):
-            self._refuse(item, current, outcome)
+            self._refusals.refuse(item, outcome)
         else:
             if current.tries:
-                self._keep_history(current)
+                self.results.keep_history(current)
             if _is_final_failure(current, outcome):
                 failed = stored if current.tries else stored.untried()
-                _end(ends.failure(store, failed, outcome.reason, current.record), item)
+                end_item(ends.failure(store, failed, outcome.reason, current.record), item)
                 return
             with contextlib.suppress(RequestError, *OUTAGES):  # the log has the reason too
                 reason = outcome.reason[:300].encode(errors="backslashreplace")
@@ -427,199 +375,10 @@ class Settler:
             delay = store.retry_delay(current.task, current.attempt.number)
             item.give_back(delay=0.0 if self._skips_delays else delay, reason=outcome.reason)
 
-    def _finish(self, item: WorkItem, current: Try, outcome: Outcome) -> None:
-        store = self._store
-        job = current.attempt.job
-        result: bytes | None = b""
-        while True:
-            try:
-                self._keep_history(current, is_last=True)
-                result = self._keep_result(current, outcome)
-                break
-            except OUTAGES:
-                if self._aborted.wait(INTERVAL):
-                    break
-        if result is None:
-            _log.warning(
-                "%s has succeeded too late: it was canceled, or others have acted on its failure", job
-            )
-            item.postpone(0)  # its item has changed, so this fails
-            return
-        # If no job needs this key, it is garbage.
-        kept: list[Step] = [("put", store.keys.outcome(job), result)] if result else []
-        removal = store.keys.removal(stored := stored_item_of(item))
-        try:
-            _end(Rewrite([*removal, *kept], None), item)
-        except LockLostError:
-            # The job succeeded, but an outage made the queue count this try as failed. Remove the job so that it is not
-            # retried, and delete any record of its failure.
-            keys = {
-                stored.key,
-                *(prefix + stored.name for prefix in (*store.keys.item_prefixes, store.keys.failed)),
-            }
-            steps: list[Step] = [
-                ("delete", key, False) for key in sorted({*keys, store.keys.traces + stored.name})
-            ]
-            with contextlib.suppress(QuotaError):
-                store.write(kept)
-            store.write([*steps, *removal[1:]])
-
-    def _keep_result(self, current: Try, outcome: Outcome) -> bytes | None:
-        """Store a job's result, or why it has none. Return its outcome; None if it is too late for a success."""
-        store = self._store
-        job = current.attempt.job
-        if not store.commit(conditions := self._is_in_time(job), [])[0]:
-            return None
-        if not store.keeps_history:
-            with contextlib.suppress(QuotaError):
-                store.keep("record", job, _encode_record(current, outcome))
-        reason = outcome.reason
-        if not reason:
-            try:
-                is_stored, *_ = store.commit(conditions, [store.step_to_keep("result", job, outcome.result)])
-            except (*OUTAGES, StoppedError):
-                raise
-            except RequestError as error:
-                reason = str(error)
-            else:
-                return outcome.result if is_stored else None
-        _log.warning("the result of %s is dropped: %s", job, escape_line(reason))
-        # The job is done even without this key, because finishing a job frees space in the store.
-        with contextlib.suppress(RequestError):
-            store.keep("dropped", job, reason[:300].encode(errors="backslashreplace"))
-        return dropped_outcome(reason)
-
-    def _is_in_time(self, job: str) -> list[Compare]:
-        """Return the conditions that a job was not canceled, and that nobody has acted on its failure."""
-        keys = self._store.key("stop", job), self._store.keys.note(job, "final")
-        return [("version", "==", key, False, 0) for key in keys]
-
-    def _forward(self, item: WorkItem, current: Try, outcome: Outcome) -> None:
-        """Let a job wait for the job that it has returned, also if an outage has made the queue count the try as failed."""
-        store = self._store
-        started = current.attempt.started
-        try:
-            _end(ends.forwarding(store, stored_item_of(item), outcome.returned, started), item)
-        except LockLostError:
-            state = store.read(job := current.attempt.job)
-            if state.item is None or state.job != job or "returned" in rules_of(state.item.value):
-                raise
-            steps = [*ends.forwarding(store, state.item, outcome.returned, started).steps]
-            steps += [("delete", store.keys.traces + state.item.name, False)]
-            if not store.producer().add([unchanged(state.item), *self._is_in_time(job)], steps):
-                raise
-
     def needs_turn(self, value: bytes) -> bool:
         """Return whether the job in the value of an item has a rate limit."""
         task = self._store.tasks.get(task_of(value))
         return task is not None and task.rate is not None
-
-    def _refuse(self, item: WorkItem, current: Try, outcome: Outcome) -> None:
-        """Give back a job that cannot start here. Its ticket keeps its age, and shows the reason."""
-        stored = stored_item_of(item)
-        due = due_after(self._wait_for_obstacle(outcome, self._store.public_id(current.attempt.job)))
-        key = self._store.keys.tickets + stored.name
-        with contextlib.suppress(RequestError, *OUTAGES):  # the log has the reason too
-            ticket = refused_ticket(self._store.client.kv.get(key, b""), due, outcome.reason)
-            self._store.commit([unchanged(stored)], [("put", key, ticket)])
-        _end(Return(stored.untried()._replace(due=due)), item)  # the time must be the ticket's
-
-    def _log_obstacles(self, obstacles: dict[str, str]) -> None:
-        """Log those of the scheduler's reasons for holding jobs back that need an operator."""
-        now = time.monotonic()
-        for task, obstacle in obstacles.items():
-            if now < self._logged.get((task, obstacle), -inf) + _LOG_INTERVAL:
-                continue
-            self._logged[task, obstacle] = now
-            if obstacle == "no worker":
-                _log.warning("jobs wait for another worker, because no registered task is named %r", task)
-            elif obstacle == "full store":
-                _log.error("jobs wait, because the store is too full to count the running jobs of %r", task)
-            elif obstacle == "rate key":
-                rule = self._store.rate_rule(task)
-                _log.error(
-                    "jobs of %r wait, because the store is full or this worker may not write %s: "
-                    "grant it with `coterie roles grant NAME --read PREFIX --write PREFIX`",
-                    task,
-                    "the key of their rate limit" if rule is None else repr(rule[0]),
-                )
-
-    def _wait_for_obstacle(self, outcome: Outcome, job: str) -> float:
-        """Log why a job cannot start, and return its delay."""
-        now = time.monotonic()
-        first, logged = self._obstacles.get(outcome.reason, (now, -_LOG_INTERVAL))
-        if now >= logged + _LOG_INTERVAL:
-            if outcome.kind == "unknown":
-                details = f"{escape_line(outcome.reason)}. One of them is {job}\n{outcome.trace}".rstrip()
-                _log.warning("jobs wait for another worker, because %s", escape_lines(details))
-            else:
-                log_error(
-                    _error_of(outcome),
-                    outcome.trace,
-                    "jobs wait, because they cannot start: %s",
-                    outcome.reason[:300],
-                )
-            first = first if now < logged + 3 * _LOG_INTERVAL else now
-            self._obstacles = {
-                key: it for key, it in self._obstacles.items() if now < it[1] + 3 * _LOG_INTERVAL
-            }
-            self._obstacles[outcome.reason] = first, now
-        self._last_return = max(self._last_return, now) + _SPACING
-        wait = min(max((now - first) / 10, _WAIT_MIN), _WAIT_MAX)
-        # The random part spreads the jobs, so that a busy worker that knows them finds one whenever it is free.
-        return self._last_return - now + wait * random.uniform(0.5, 1.5)  # noqa: S311 - not used for security
-
-    # Histories
-
-    def _history(self, job: str, number: int) -> list[dict[str, Any]]:
-        """Return the tries before try `number`. Those whose record is lost are empty."""
-        if not self._store.keeps_history:
-            return []
-        tries = []
-        with contextlib.suppress(*OUTAGES):
-            history = self._store.client.kv.get(self._store.key("history", job))
-            tries = json.loads(history or "{}").get("tries", [])
-        return [*tries, *[{}] * number][: number - 1]
-
-    def _history_step(self, current: Try) -> Step:
-        return self._store.step_to_keep(
-            "history", current.attempt.job, _encode_history(current, is_last=False)
-        )
-
-    def _keep_history(self, current: Try, *, is_last: bool = False) -> None:
-        if not self._store.keeps_history:
-            return
-        job = current.attempt.job
-        try:
-            self._store.keep("history", job, _encode_history(current, is_last=is_last))
-        except (RequestError, *OUTAGES) as error:
-            if is_last and isinstance(error, OUTAGES):
-                raise
-            _log.warning("the history of %s is not stored: %s", job, error)
-
-
-def _end(end: ItemEnd, item: WorkItem) -> None:
-    item._end(end)  # noqa: SLF001 - users can end an item only in a few ways
-
-
-def _encode_record(current: Try, outcome: Outcome) -> bytes:
-    attempt = current.attempt
-    started = rules_of(attempt.value).get("started") if current.is_chore else attempt.started
-    tries = attempt.number - current.is_chore
-    return encode_record(
-        "done", attempt.value, tries, (started, time.time()), current.last_error, outcome.progress
-    )
-
-
-def _encode_history(current: Try, *, is_last: bool) -> bytes:
-    """Return the tries so far. After the last one, add the call, because the job's item is about to be deleted."""
-    attempt = current.attempt
-    tries = to_json([*attempt.history, current.record])
-    return b'{"tries": %b, "job": %b}' % (tries, attempt.value if is_last else b"null")
-
-
-def _error_of(outcome: Outcome) -> BaseException | None:
-    return None if outcome.exception is None else rebuild_exception(outcome.exception)
 
 
 def _is_final_failure(current: Try, outcome: Outcome) -> bool:

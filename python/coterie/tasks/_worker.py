@@ -25,8 +25,9 @@ from coterie.tasks._counts import log_jobs_left
 from coterie.tasks._dispatching import Dispatcher, Supervision
 from coterie.tasks._plans import Plan
 from coterie.tasks._processes import STOP_INTERVAL, JobProcess
+from coterie.tasks._results import INTERVAL
 from coterie.tasks._schedules import Scheduler
-from coterie.tasks._settling import INTERVAL, Settler
+from coterie.tasks._settling import Settler
 from coterie.tasks._simulated import SimulatedJobProcess
 from coterie.tasks._store import JobStore
 

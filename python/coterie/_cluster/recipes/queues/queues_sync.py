@@ -358,3 +358,8 @@ def producer_of(queue: WorkQueue) -> Producer:
 def consumer_of(queue: WorkQueue) -> QueueConsumer:
     """Return the part of a queue that takes items."""
     return queue._consumer  # noqa: SLF001 - the package's accessor for this private attribute
+
+
+def end_item(end: ItemEnd, item: WorkItem) -> None:
+    """End an item in a way that its methods do not offer."""
+    item._end(end)  # noqa: SLF001 - hidden from users
