@@ -130,7 +130,7 @@ struct Watch<'a> {
 
 impl<'a> Watch<'a> {
     fn new(object: HANDLE, bell: &'a SleepBell) -> io::Result<Self> {
-        unsafe extern "system" fn ring(event: *mut c_void, _has_timed_out: bool) {
+        unsafe extern "system" fn ring(event: *mut c_void, _has_timed_out: u8) {
             // SAFETY: the bell outlives its `Watch`, whose `drop` waits for this call.
             unsafe { SetEvent(event) };
         }
