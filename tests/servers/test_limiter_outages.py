@@ -104,6 +104,8 @@ def test_the_storage_for_asyncio_gives_up_on_a_member_that_is_down():
             with pytest.raises(coterie.UnknownOutcomeError, match="no member could be reached"):
                 await storage.incr("x", 600)
             assert not await storage.check()
+            with pytest.raises((coterie.UnavailableError, coterie.UnknownOutcomeError)):
+                await storage.clear("x")
 
     with coterie.Cluster(1, processes=True) as cluster:
         asyncio.run(main())

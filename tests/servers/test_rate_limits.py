@@ -11,6 +11,7 @@ import pytest
 
 import coterie
 import coterie.aio
+from coterie.client import KeyValue
 from support.cluster.rate_limits import check_forgetting, check_gathered_callers, check_looks
 from support.waiting import eventually
 
@@ -45,6 +46,22 @@ def test_the_threads_of_one_client_do_not_compete_on_etcd(servers):
         limit = client.rate_limit("threads", 1000, per=600)
         decisions = list(threads.map(lambda take: take(), [limit.try_acquire, limit.acquire] * 200))
     assert sorted(each.remaining for each in decisions) == list(range(600, 1000))
+
+
+def test_a_key_that_expires_during_a_slow_request_is_no_overload(servers, monkeypatch):
+    with coterie.connect(servers("etcd").url, timeout=1) as client:
+        limit = client.rate_limit("slow", 2, per=0.5)
+        swap, key = KeyValue.compare_and_swap, "coterie/rate_limits/slow/500/"
+
+        def swap_late(*arguments, **options):
+            monkeypatch.undo()
+            eventually(lambda: key not in client.kv and time.monotonic() > late)
+            return swap(*arguments, **options)
+
+        assert limit.try_acquire()
+        late = time.monotonic() + 1.5
+        monkeypatch.setattr(KeyValue, "compare_and_swap", swap_late)
+        assert limit.try_acquire()
 
 
 def test_tasks_wait_for_their_turns_on_etcd_and_leave_nothing_behind(servers):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import time
+from math import inf
 from typing import cast
 
 from coterie import _coterie
@@ -59,7 +60,7 @@ async def decide(
         return decision_of(
             *await context.core.limit_rate(key, rate, cost, expects_room, patience, context.timeout)
         )
-    return cast("RateDecision", await _SwappingLine.join(context, key, Caller(rate, cost)))
+    return cast("RateDecision", await _SwappingLine.join(context, key, Caller(key, rate, cost)))
 
 
 class _SwappingLine(Line):
@@ -72,8 +73,7 @@ class _SwappingLine(Line):
 
     async def _swap(self, batch: list[Caller]) -> None:
         kv, timeout = self.context.kv, self.context.timeout
-        end = time.monotonic() + timeout
-        backoff = _BACKOFF_MIN
+        end, backoff = inf, _BACKOFF_MIN
         while True:
             entry = await kv.entry(self.key)
             now = time.time_ns() // 1_000_000
@@ -87,6 +87,8 @@ class _SwappingLine(Line):
                 self.key, entry, value, ttl=(expires_at - now) / 1000
             ):
                 return self.answer(zip(batch, decisions, strict=True))
+            # Count from the first conflict, which may only mean that the key has expired during a slow request.
+            end = min(end, time.monotonic() + timeout)
             if time.monotonic() >= end:
                 raise OverloadedError(
                     f"other clients kept changing {self.key!r} for {timeout:g} seconds; nothing was taken, so try again"

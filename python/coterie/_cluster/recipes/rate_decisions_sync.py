@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import random
 import time
+from math import inf
 from typing import cast
 
 from coterie import _coterie
@@ -58,7 +59,7 @@ def decide(
     """
     if context.capabilities.has_members:
         return decision_of(*context.core.limit_rate(key, rate, cost, expects_room, patience, context.timeout))
-    return cast("RateDecision", _SwappingLine.join(context, key, Caller(rate, cost)))
+    return cast("RateDecision", _SwappingLine.join(context, key, Caller(key, rate, cost)))
 
 
 class _SwappingLine(Line):
@@ -71,8 +72,7 @@ class _SwappingLine(Line):
 
     def _swap(self, batch: list[Caller]) -> None:
         kv, timeout = self.context.kv, self.context.timeout
-        end = time.monotonic() + timeout
-        backoff = _BACKOFF_MIN
+        end, backoff = inf, _BACKOFF_MIN
         while True:
             entry = kv.entry(self.key)
             now = time.time_ns() // 1_000_000
@@ -84,6 +84,8 @@ class _SwappingLine(Line):
                 decisions.append(decision_of(*fields))
             if not expires_at or kv.compare_and_swap(self.key, entry, value, ttl=(expires_at - now) / 1000):
                 return self.answer(zip(batch, decisions, strict=True))
+            # Count from the first conflict, which may only mean that the key has expired during a slow request.
+            end = min(end, time.monotonic() + timeout)
             if time.monotonic() >= end:
                 raise OverloadedError(
                     f"other clients kept changing {self.key!r} for {timeout:g} seconds; nothing was taken, so try again"

@@ -87,7 +87,9 @@ class RateLimit(Uncopied):
         wait, state_key = wait_timeout(timeout), self._prefix + quoted_key(key)
         if not (units := self._checked_cost(cost)):
             return decide(self._context, state_key, self._rate, 0)
-        outcome = WaitingLine.join(self._context, state_key, Caller(self._rate, units, wait), self._rate)
+        # Each `n` has its own line, or the waiters of a lower one would keep a higher one from its free units.
+        marker = f"{state_key}/waiting/{self._rate.n}"
+        outcome = WaitingLine.join(self._context, marker, Caller(state_key, self._rate, units, wait))
         if isinstance(outcome, str):
             raise LockTimeoutError(
                 f"the rate limit {self._name!r} gave no turn within {wait:g} seconds: {outcome}"
@@ -96,7 +98,8 @@ class RateLimit(Uncopied):
 
     def turn(self, key: RateKey = "", cost: int = 1, timeout: float | timedelta | None = None) -> Turn:
         """Return a context manager that calls `acquire` with these arguments when it is entered. It is a decorator, too."""
-        return Turn(self, key, cost, timeout)
+        quoted_key(key)  # so that a decorator fails where it is written
+        return Turn(self, key, self._checked_cost(cost), wait_timeout(timeout))
 
     @alters_data
     def reset(self, key: RateKey = "") -> None:
@@ -144,7 +147,7 @@ class Turn:
 
     do_not_call_in_templates = True
 
-    def __init__(self, limit: RateLimit, key: RateKey, cost: int, timeout: float | timedelta | None) -> None:
+    def __init__(self, limit: RateLimit, key: RateKey, cost: int, timeout: float | None) -> None:
         self._limit = limit
         self._arguments = key, cost, timeout
 

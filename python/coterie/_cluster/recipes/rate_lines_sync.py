@@ -20,9 +20,10 @@ _lines: dict[object, Line] = {}
 
 
 class Caller:
-    """A request for units, which may wait for `wait` seconds."""
+    """A request for units from the state in `key`, which may wait for `wait` seconds."""
 
-    def __init__(self, rate: Rate, cost: int, wait: float | None = None) -> None:
+    def __init__(self, key: str, rate: Rate, cost: int, wait: float | None = None) -> None:
+        self.key = key
         self.rate = rate
         self.cost = cost
         self.since = time.monotonic()
@@ -55,9 +56,9 @@ class Line:
         self.present: set[Caller] = set()
 
     @classmethod
-    def join(cls, context: Context, key: str, caller: Caller, group: object = None) -> RateDecision | str:
-        """Wait in the client's line for a key and a group. Return the decision, or the reason for a timeout."""
-        name = cls, os.getpid(), id(context.core), key, group
+    def join(cls, context: Context, key: str, caller: Caller) -> RateDecision | str:
+        """Wait in the client's line for a key. Return the decision, or the reason for a timeout."""
+        name = cls, os.getpid(), id(context.core), key
         line = _lines.get(name) or _lines.setdefault(name, cls(context, key))
         try:
             with line.guard:
@@ -65,7 +66,7 @@ class Line:
                     line.present.add(caller)
                     line.callers[caller] = None
             if not is_open:  # its last caller has just left
-                return cls.join(context, key, caller, group)
+                return cls.join(context, key, caller)
             while caller.outcome is None:
                 try:
                     (line.lead(caller) if line.leader() is caller else line.follow(caller))

@@ -63,7 +63,7 @@ class RateStorage:
 
     async def clear(self, key: str) -> None:
         """Delete one window."""
-        await self._context.kv.delete(self._prefix + key)
+        await self._outages.call(self._context.kv.delete, self._prefix + key)
 
     async def reset(self) -> int:
         """Delete all windows with this storage's `key_prefix`, and return their number."""

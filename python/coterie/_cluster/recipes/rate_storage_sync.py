@@ -64,7 +64,7 @@ class RateStorage:
 
     def clear(self, key: str) -> None:
         """Delete one window."""
-        self._context.kv.delete(self._prefix + key)
+        self._outages.call(self._context.kv.delete, self._prefix + key)
 
     def reset(self) -> int:
         """Delete all windows with this storage's `key_prefix`, and return their number."""

@@ -32,11 +32,10 @@ _OTHERS = "others are waiting ahead"
 
 
 class WaitingLine(Line):
-    """The callers of one client that wait for the same key and the same rate."""
+    """The callers of one client that wait for the same key and the same rate. The line's `key` is the marker."""
 
     def __init__(self, context: Context, key: str) -> None:
         super().__init__(context, key)
-        self._marker = f"{key}/waiting"
         self._marked_until = self._round_began = -inf
         self._lock: RecipeLock | None = None
         # How many units may be free, and when there will be more.
@@ -49,7 +48,7 @@ class WaitingLine(Line):
         """Begin a round, take units, or wait for them."""
         if first.since > self._round_began or (self._lock is not None and self._lock.lost.is_set()):
             self.release()
-            if self._marked_until > time.monotonic() or self.context.kv.get(self._marker) is not None:
+            if self._marked_until > time.monotonic() or self.context.kv.get(self.key) is not None:
                 self._queue(first)
             else:
                 self._round_began, self._room = time.monotonic(), inf
@@ -100,7 +99,7 @@ class WaitingLine(Line):
         totals = [*accumulate(caller.cost for caller in batch)]
         # Count from the request and not from its answer, so that the next request arrives when the units are free.
         sent = time.monotonic()
-        decision = decide(self.context, self.key, batch[0].rate, totals[-1], expects_room=True)
+        decision = decide(self.context, batch[0].key, batch[0].rate, totals[-1], expects_room=True)
         self._room = decision.remaining
         self._more_at = sent + (decision.reset_after if decision or len(batch) > 1 else decision.retry_after)
         if decision:
@@ -111,7 +110,7 @@ class WaitingLine(Line):
             )
 
     def _queue(self, first: Caller) -> None:
-        lock, began = self.context.lock(self._marker), time.monotonic()
+        lock, began = self.context.lock(self.key), time.monotonic()
         # A free lock does not block the line, so nobody times out while it is acquired.
         if not lock.acquire(timeout=0):
             with self._blocked():
@@ -129,7 +128,7 @@ class WaitingLine(Line):
             if self._marked_until < wake_at + _MARKER_SLACK / 2:
                 ttl = min(pause, _MARKED_MAX) + _MARKER_SLACK
                 self._marked_until = now + ttl
-                self.context.kv.put(self._marker, b"", ttl=ttl)
+                self.context.kv.put(self.key, b"", ttl=ttl)
             # Unlike a sleep, this wait ends when the client is closed.
             lock.lost.wait(wake_at - time.monotonic())
 

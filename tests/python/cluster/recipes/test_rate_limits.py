@@ -84,6 +84,18 @@ def test_an_integer_or_a_uuid_is_the_same_key_as_its_text(connect):
             limit.try_acquire(key)
 
 
+def test_a_turn_refuses_its_arguments_before_the_first_call(connect):
+    limit = connect().rate_limit("x", 3, per=600)
+    with pytest.raises(TypeError, match="not function"):
+
+        @limit.turn
+        def forgot_the_parentheses():
+            pass
+
+    with pytest.raises(coterie.ConfigError, match="cost"):
+        limit.turn(cost=4)
+
+
 def test_a_limit_and_a_turn_decorate_functions(backend, name):
     with coterie.connect(backend.url, **backend.settings) as client:
         limit = client.rate_limit(name, 3, per=600)

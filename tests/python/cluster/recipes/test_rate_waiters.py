@@ -33,7 +33,7 @@ def test_clients_pass_in_order_and_leave_nothing_behind(connect):
         passed.append(number)
 
     # Hold the line until all have joined it.
-    marker = "coterie/rate_limits/x/100//waiting"
+    marker = "coterie/rate_limits/x/100//waiting/1"
     client.kv.put(marker, "")
     with ThreadPoolExecutor(8) as threads, client.lock(marker):
         for number in range(8):
@@ -101,6 +101,21 @@ def test_a_client_with_ever_new_waiters_lets_another_client_pass(connect):
     assert [each.result() for each in loops] == [None] * 6
 
 
+@pytest.mark.slow
+def test_the_waiters_of_a_lower_limit_do_not_hold_up_a_higher_one(connect):
+    low, high = (connect().rate_limit("x", n, per=600) for n in (1, 100))
+    low.acquire()
+    observer = connect()
+    with ThreadPoolExecutor() as threads:
+        wait = threads.submit(low.acquire, timeout=TIMEOUT)
+        eventually(lambda: observer.kv.count("coterie/rate_limits/x/600000//waiting"))
+        try:
+            assert high.acquire(timeout=0).remaining == 98
+        finally:
+            low.reset()
+        assert wait.result()
+
+
 def test_canceling_the_task_that_asks_costs_the_others_nothing():
     async def main():
         async def cancel_first(cost, answer):
@@ -139,7 +154,7 @@ def test_a_reset_lets_waiters_pass(connect):
     limit.acquire(cost=2)
     with ThreadPoolExecutor() as threads:
         waits = [threads.submit(limit.acquire, timeout=TIMEOUT) for _ in range(2)]
-        eventually(lambda: "coterie/rate_limits/x/600000//waiting" in client.kv)
+        eventually(lambda: "coterie/rate_limits/x/600000//waiting/2" in client.kv)
         connect().rate_limit("x", 2, per=600).reset()
         assert sorted(each.result().remaining for each in waits) == [0, 1]
 
