@@ -11,8 +11,9 @@ from coterie._cli._job_rows import JobRow, read_rows
 from coterie._cli._shared import Parser, complain, counted
 from coterie._cli.keys import escaped
 from coterie._cli.worker import add_module, open_stores
-from coterie._cluster.recipes.queues.backlog import unchanged
+from coterie._cluster.recipes.queues.queues_sync import consumer_of
 from coterie.exceptions import ConfigError, TaskError
+from coterie.tasks import _steering as steering
 from coterie.tasks._jobs import Job
 from coterie.tasks._store import JobStore
 from coterie.tasks._values import with_tags
@@ -176,10 +177,14 @@ def _change(jobs: Iterable[tuple[JobStore, JobRow]], ids: list[str], args: argpa
     given = {id.rpartition("-")[2]: id for id in ids}
     changed: list[str] = []
     kept: list[str] = []
+    stores = set()
     for store, row in jobs:
+        stores.add(store)
         name = row["id"].rpartition("-")[2]
         if name in given or not ids:
             (changed if _change_job(store, name, args) else kept).append(given.get(name) or row["id"])
+    for store in stores if args.retry is None else ():
+        consumer_of(store.queue).delete_garbage()
     verb = "discarded" if args.retry is None else "retried"
     print(json.dumps(changed) if args.json else f"{verb} {counted(len(changed), 'job')}")
     if kept and args.status == "running":
@@ -198,7 +203,4 @@ def _change_job(store: JobStore, name: str, args: argparse.Namespace) -> bool:
         return job.retry() or job.status() in ("waiting", "running", "done")
     if args.status != "failed":
         return job.cancel(running=args.status == "running")
-    _, status, _, failure, *_ = store.read(name)
-    if failure is None or status != "failed":
-        return False
-    return store.commit([unchanged(failure)], store.keys.discarding(failure))[0]
+    return steering.discard(store, name)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import time
 from collections.abc import Iterator, Sequence
 from datetime import datetime
@@ -102,7 +103,8 @@ class Batches:
     def _new_jobs(self, calls: Sequence[Arguments]) -> list[NewJob]:
         options, keys = self._options, self._store.keys
         now = time.time()
-        encoded = [self._task.encoded(args, kwargs, options.line, now) for args, kwargs in calls]
+        depth = self._parent.depth + 1 if self._parent else 0
+        encoded = [self._task.encoded(args, kwargs, options.line, now, depth) for args, kwargs in calls]
         rules = self._common_rules(now)
         values = [self._with_rules(*each, rules) if rules or each[1] else each[0] for each in encoded]
         group = b"" if options.key is None else keys.group(options.key)[len(keys.items) :]
@@ -116,7 +118,7 @@ class Batches:
         jobs = []
         for item, (value, needs) in zip(items, encoded, strict=True):
             job = NewJob(item._replace(key=keys.item_prefixes[1] + item.name) if needs else item)
-            record = self._record_for(job, call_in(value) + group)
+            record = self._record_for(job, value)
             jobs.append(NewJob(job.item, self._unkept(needs), group.decode(), options.unique_for, record))
         return jobs
 
@@ -124,10 +126,10 @@ class Batches:
         options = self._options
         if options.unique_for is not None and options.key is None:
             raise ConfigError(f"the task {self._task.name!r} has unique_for= without key=: add a key")
-        if options.expires is None:
-            return {}
-        is_time = isinstance(options.expires, datetime)
-        return {"expires": options.expires.timestamp() if is_time else now + options.expires}  # type: ignore[operator, union-attr]
+        rules = {} if options.unique_for is None else {"unique_until": now + options.unique_for}
+        if (expires := options.expires) is not None:
+            rules["expires"] = expires.timestamp() if isinstance(expires, datetime) else now + expires
+        return rules
 
     def _with_rules(self, value: bytes, needs: Sequence[JobReference], rules: dict[str, Any]) -> bytes:
         if not needs:
@@ -155,14 +157,16 @@ class Batches:
         kept = self._parent.kept if self._parent and self._parent.store is self._store else ()
         return frozenset(job.id for job in needs if job.id not in kept)
 
-    def _record_for(self, job: NewJob, call: bytes) -> bytes:
+    def _record_for(self, job: NewJob, value: bytes) -> bytes:
         if self._parent is None:
             return b""
-        if self._parent.store is self._store:
-            return self._parent.record_for(call)
-        if record := self._parent.record_for(self._store.home.encode() + call):
+        record = self._parent.record_for(
+            [self._store.name, self._options.key, json.loads(call_in(value) + b"}")]
+        )
+        if record and self._parent.store is not self._store:
             self._foreign_records[job.id] = record
-        return b""
+            return b""
+        return record
 
     # Storing them
 
@@ -186,14 +190,13 @@ class Batches:
     def _forget(self, job: NewJob) -> None:
         """Let the parent's next try enqueue a job again, because a rollback has canceled it."""
         if self._parent is not None and (record := job.record or self._foreign_records.get(job.id)):
-            self._parent.store.write([("delete", record, False)])
             self._parent.forget(record)
 
     def _recall(self, batch: list[NewJob]) -> dict[str, str]:
         """Return the jobs that an earlier try has enqueued in place of some of these."""
         records = {job.id: self._foreign_records[job.id] for job in batch if job.id in self._foreign_records}
-        values = self._parent.store.read_values([*records.values()]) if self._parent else []
-        return {id: value.decode() for id, value in zip(records, values, strict=True) if value is not None}
+        earlier = self._parent.recall([*records.values()]) if self._parent else []
+        return {id: other for id, other in zip(records, earlier, strict=True) if other is not None}
 
     def _remember(self, batch: list[NewJob], ids: dict[str, str]) -> list[str]:
         records = [(self._foreign_records.get(job.id), ids[job.id].encode()) for job in batch]

@@ -1,6 +1,7 @@
 """Decides what a worker does with a job that has rules: it reads the results of its arguments, or ends it unrun.
 
-A job that has returned another is a *forwarder*. Two forwarders in a row become one, so that a loop takes constant space.
+A job that has returned another is a *forwarder*. In a loop, two forwarders in a row become one, so that it takes
+constant space.
 """
 
 from __future__ import annotations
@@ -31,11 +32,13 @@ from coterie.tasks._events import escape_line
 from coterie.tasks._running import Outcome
 from coterie.tasks._states import JobState, as_argument, is_running, state_of_outcome, why_no_result
 from coterie.tasks._store import JobStore
-from coterie.tasks._values import decoded
+from coterie.tasks._values import decoded, depth_in
 
 _log = logging.getLogger("coterie.tasks")
 # Seconds until a job is looked at again, if nothing would wake it.
 _RECHECK = 1.0
+# Jobs with at most this many ancestors are merged only into a job of their own task.
+_DEPTH_MAX = 32
 # How the reason begins if a job has failed because of another.
 _BECAUSE = "it depends on the job "
 
@@ -178,10 +181,9 @@ class Chores:
 
     def _merging(self, first: StoredItem, second: StoredItem, stage: str) -> list[Step]:
         """Return the steps that let a forwarder stand for the forwarder that it has returned; none if both must stay."""
-        task = task_of(second.value)
-        if self._store.handler_of(task) is not None and task != task_of(first.value):
-            return []
-        if task not in self._store.tasks:  # another worker may know a handler
+        # A job of another task has its own record and its own handler, unless so many come before it that this is a loop.
+        is_step_of_loop = depth_in(second.value) > _DEPTH_MAX and not endings.has_handler(self._store, second)
+        if task_of(second.value) != task_of(first.value) and not is_step_of_loop:
             return []
         rules = rules_of(first.value) | {"needs": rules_of(second.value)["needs"], "returned": stage}
         try:

@@ -6,6 +6,7 @@ import collections
 import contextvars
 import functools
 import hashlib
+import json
 import logging
 import threading
 from typing import NamedTuple
@@ -15,7 +16,7 @@ from coterie._cluster.client.cores import OUTAGES
 from coterie.exceptions import QuotaError
 from coterie.tasks._new_jobs import ARGUMENTS_MAX
 from coterie.tasks._store import JobStore
-from coterie.tasks._values import encode_result
+from coterie.tasks._values import depth_in, encode_result
 
 _log = logging.getLogger("coterie.tasks")
 _PROGRESS_MAX = 64_000
@@ -92,12 +93,15 @@ class Run:
     # How often the try has enqueued each call.
     _calls: collections.Counter[str] | None = None
 
-    def __init__(self, store: JobStore, name: str, job: RunningJob, *, is_drained: bool) -> None:
+    def __init__(
+        self, store: JobStore, name: str, job: RunningJob, value: bytes, *, is_drained: bool
+    ) -> None:
         self.store = store
         #: The last part of the key of the job's item.
         self.name = name
         self.job = job
         self.is_drained = is_drained
+        self._value = value
         #: The ids of the jobs that the try has enqueued, and of those among them whose results stay for it.
         self.children: set[str] = set()
         self.kept: set[str] = set()
@@ -109,13 +113,21 @@ class Run:
         """Whether the try has recorded children."""
         return self._recorded > 0
 
+    @property
+    def depth(self) -> int:
+        """How many ancestors the job has."""
+        return depth_in(self._value)
+
     def end(self) -> None:
         """Note that the try has ended. A thread or an asyncio task that it has left no longer counts as part of it."""
         del _runs[id(self.job)]
 
-    def record_for(self, call: bytes) -> bytes:
-        """Return the key that names the job of a call, which is the same in each try; nothing after too many calls."""
-        digest = hashlib.sha256(call).hexdigest()[:32]
+    def record_for(self, call: object) -> bytes:
+        """Return the key that names the job of a call, which is the same in each try; nothing after too many calls.
+
+        `call` has only the types of JSON.
+        """
+        digest = hashlib.sha256(json.dumps(call, sort_keys=True).encode()).hexdigest()[:32]
         with _counting:
             if self._recorded >= ARGUMENTS_MAX + 1:  # the parts of the largest join, and the join
                 return b""
@@ -124,8 +136,16 @@ class Run:
             self._calls[digest] += 1
             return self.store.keys.child(self.name, f"{digest}.{self._calls[digest]}")
 
+    def recall(self, records: list[bytes]) -> list[str | None]:
+        """Return the jobs of other queues that an earlier try has recorded. Raise `TaskError` if it is too late for any."""
+        values = self.store.read_values(records)
+        if None in values:
+            self.store.check_parent(self.name)
+        return [None if value is None else value.decode() for value in values]
+
     def forget(self, record: bytes) -> None:
-        """Undo the latest `record_for` of a call, so that a later try counts its calls as if this one had not been made."""
+        """Undo the latest `record_for` of a call, because a rollback has canceled its job. A later try enqueues it again."""
+        self.store.write([("delete", record, False)])
         with _counting:
             self._recorded -= 1
             if self._calls is not None:

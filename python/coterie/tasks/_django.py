@@ -40,6 +40,7 @@ from coterie._cluster.recipes.queues.backlog import Retries, checked_delay, desc
 from coterie.exceptions import ConfigError
 from coterie.tasks import _django_holds as holds, _framework as framework
 from coterie.tasks._api import new_store, optional_count, optional_seconds
+from coterie.tasks._current import current_run
 from coterie.tasks._draining import Drain
 from coterie.tasks._running import encoded_result, is_final, outcome_of, postponement
 from coterie.tasks._states import JobState
@@ -115,7 +116,10 @@ class DjangoBackend(BaseTaskBackend):  # type: ignore[misc]
             raise InvalidTask(str(error)) from None
 
     def enqueue(self, task: Task, args: Sequence[object], kwargs: dict[str, object]) -> TaskResult:
-        """Add a job. Inside a transaction, it does not start before the commit, and a rollback cancels it."""
+        """Add a job. Inside a transaction, it does not start before the commit, and a rollback cancels it.
+
+        In a job that is retried, the nth call with the same arguments returns the job that an earlier try has enqueued.
+        """
         self.validate_task(task)
         job = {
             "task": task.module_path,
@@ -131,10 +135,17 @@ class DjangoBackend(BaseTaskBackend):  # type: ignore[misc]
         delay = max(task.run_after.timestamp() - time.time(), 0.0) if task.run_after else 0.0
         store = self.store(task.queue_name)
         item = store.keys.new_item(to_json(job), -job["priority"], delay, b"")
-        result = store.result(task, item.name.decode(), job, TaskResultStatus.READY, [])
+        parent = current_run()
+        record = parent.record_for([store.name, job["task"], job["args"], job["kwargs"]]) if parent else b""
+        [earlier] = parent.recall([record]) if parent and record else [None]
+        result = store.result(task, earlier or item.name.decode(), job, TaskResultStatus.READY, [])
+        if earlier is not None:
+            return result
 
         def add() -> None:
-            holds.add(store, item)
+            holds.add(store, item, lambda _: parent.forget(record) if parent and record else None)
+            if parent and record:
+                parent.store.write([("put", record, item.name)])
             task_enqueued.send(type(self), task_result=result)
 
         if store.enqueues_on_commit:

@@ -129,14 +129,14 @@ class _EarlierSavepoints:
         return number.isdecimal() and int(number) <= self._last <= self._database.savepoint_state
 
 
-def add(store: JobStore, item: StoredItem) -> None:
+def add(store: JobStore, item: StoredItem, on_cancel: Callable[[NewJob], None]) -> None:
     """Store a job of `django.tasks`. Inside transactions, it is due when they are committed, or after `hold_timeout`."""
     databases = _committing_databases() if store.hold_timeout else []
     until = time.time() + store.hold_timeout
     is_held = bool(databases) and item.due < until
     store.enqueue([job := NewJob(item._replace(due=until) if is_held else item)])
     release = functools.partial(store.rewrite_new, item) if is_held else lambda: None
-    _tie(databases, _Held(store, {job.id: job}, release))
+    _tie(databases, _Held(store, {job.id: job}, release, on_cancel))
 
 
 def enqueue(store: JobStore, jobs: list[NewJob], on_cancel: Callable[[NewJob], None]) -> list[str]:

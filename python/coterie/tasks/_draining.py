@@ -11,12 +11,13 @@ import inspect
 import threading
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from math import inf
 from typing import Any
 
 from coterie._base import simulated
 from coterie._base.system import signals
 from coterie._cluster.connect.interface_sync import WorkQueue
-from coterie._cluster.recipes.queues.backlog import StoredItem, task_of
+from coterie._cluster.recipes.queues.backlog import StoredItem, rules_of, task_of
 from coterie._cluster.recipes.queues.tested import enqueue_listeners
 from coterie.exceptions import CoterieError, TaskError
 from coterie.tasks import _framework as framework
@@ -135,7 +136,10 @@ class Drain:
         if not self._delayed:
             return False
         item, store = self._delayed.pop()
-        store.make_due(item)
+        if not item.tries and rules_of(item.value).get("expires", inf) <= item.due:
+            store.cancel(item.name.decode())  # it would not have started in time
+        else:
+            store.make_due(item)
         return True
 
 

@@ -21,7 +21,7 @@ from coterie._cluster.recipes.queues.backlog import (
 from coterie._cluster.recipes.queues.tested import note_enqueued
 from coterie.exceptions import RequestError
 from coterie.tasks._store import JobStore
-from coterie.tasks._values import encode_handler, to_json
+from coterie.tasks._values import encode_handler, handler_name, to_json
 
 # The largest job that its handler's job contains. The handler of a larger one reads it from the failure.
 _CALL_MAX = REQUEST_MAX // 3
@@ -35,7 +35,7 @@ def failure(
     job = item.name.decode()
     failed = item.failed(reason)
     trace: Step = "put", keys.traces + item.name, to_json(last_try)
-    handler = store.handler_of(task_of(item.value))
+    handler = handler_name(task_of(item.value)) if has_handler(store, item) else None
     if handler is None and cause is None:
         with contextlib.suppress(RequestError, *OUTAGES):  # the failure still has its reason
             store.reserve(len(to_json(last_try)))
@@ -46,7 +46,7 @@ def failure(
     # These notes tell a lost worker that its success comes too late.
     if handler is not None:
         call = item.value if len(item.value) <= _CALL_MAX else b""
-        value = encode_handler(handler.name, job, failed.tries, failed.consumer, last_try, call)
+        value = encode_handler(handler, job, failed.tries, failed.consumer, last_try, call)
         new = keys.new_item(value, item.priority, 0.0, keys.item_prefixes[1])
         note_enqueued(keys, [new.name.decode()])
         steps += [*keys.addition(new), ("put", keys.note(job, "final"), b"")]
@@ -55,6 +55,14 @@ def failure(
         conditions.append(unchanged(cause))
         steps.append(("put", keys.note(cause.name.decode(), "final"), b""))
     return Rewrite(steps, Return(failed, has_failed=True), conditions)
+
+
+def has_handler(store: JobStore, item: StoredItem) -> bool:
+    """Return whether a job's failure has a handler. A job that has returned another may come to any worker."""
+    task = task_of(item.value)
+    if task in store.tasks:
+        return store.handler_of(task) is not None
+    return bool(rules_of(item.value).get("has_handler"))
 
 
 def postponement(store: JobStore, item: StoredItem, delay: float, *, has_children: bool) -> Return | Rewrite:
@@ -72,13 +80,21 @@ def postponement(store: JobStore, item: StoredItem, delay: float, *, has_childre
 
 def forwarding(store: JobStore, item: StoredItem, returned: str, started: float | None) -> Rewrite:
     """Return the end of a try whose function has returned a job. From now on, the item only waits for that one."""
-    rules = {"needs": [returned], "returned": "unchecked", "started": started}
+    rules = {name: rule for name, rule in rules_of(item.value).items() if name == "unique_until"}
+    rules |= {
+        "needs": [returned],
+        "returned": "unchecked",
+        "started": started,
+        "has_handler": has_handler(store, item),
+    }
     steps = rewriting(
         store, item._replace(due=0.0, consumer=""), with_rules(item.value, rules, keeps_line=False)
     )
+    note: Step = "put", store.keys.note(item.name.decode(), "returned"), b""
     reason = f"the store has no room to record that it has returned the job {returned}"
     return Rewrite(
-        [*steps, ("put", store.keys.needed(returned), b"")], Return(item.failed(reason), has_failed=True)
+        [*steps, ("put", store.keys.needed(returned), b""), note],
+        Return(item.failed(reason), has_failed=True),
     )
 
 

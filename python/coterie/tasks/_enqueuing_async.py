@@ -11,7 +11,7 @@ from coterie._cluster.client.cores import STEPS_MAX, Compare, Step
 from coterie._cluster.recipes.queues.backlog import rules_of
 from coterie._cluster.recipes.queues.producers_async import Producer
 from coterie.exceptions import TaskError, UnavailableError
-from coterie.tasks._new_jobs import NewJob, Pins, fits, size_of_steps
+from coterie.tasks._new_jobs import NewJob, Pins, check_unreturned, fits, size_of_steps
 from coterie.tasks._requests_async import read_job
 from coterie.tasks._states import JobState
 
@@ -46,8 +46,11 @@ class Enqueuer:
             return [job.id for job in jobs[:count]]
         ids = {job.id: job.id for job in jobs}
         pins = Pins(self._keys, [id for job in jobs for id in job.arguments])
+        parent = jobs[0].parent
+        is_live: list[Compare] = [("version", ">", self._keys.tickets + parent.encode(), False, 0)]
         while jobs:
-            conditions: list[Compare] = []
+            has_not_returned: Compare = "version", "==", self._keys.note(parent, "returned"), False, 0
+            conditions = [*is_live, has_not_returned] if parent else []
             steps: list[Step] = []
             for job in jobs:
                 ids[job.id] = await self._plan(pins.resolved(job), conditions, steps)
@@ -62,6 +65,10 @@ class Enqueuer:
                 else:
                     ids[job.id] = job.id
             jobs = remaining
+            if jobs and parent:
+                check_unreturned(state := await read_job(self._context, self._store, parent))
+                # It has no ticket if it has failed, which its success may still undo.
+                is_live = [("version", ">", state.item.key, False, 0)] if state.item else []
             pins.keep_only({id for job in jobs for id in job.arguments})
             await self._read(pins, pins.live())
         return [*ids.values()]
@@ -80,7 +87,7 @@ class Enqueuer:
         else:
             steps += self._keys.addition(job.item)
             if job.unique_for is not None:
-                steps.append(("put", self._store.key("unique", job.group), id.encode(), job.unique_for))
+                steps.append(("put", self._keys.unique(job.group), id.encode(), job.unique_for))
         if job.replaces is not None:
             conditions.append(("version", "==", job.replaces, False, 1))
         if job.record:
@@ -101,7 +108,7 @@ class Enqueuer:
             ):
                 return other.name.decode()
         if job.unique_for is not None:
-            key = self._store.key("unique", job.group)
+            key = self._keys.unique(job.group)
             if (earlier := await self._context.kv.get(key)) is not None:
                 return earlier.decode()
             absences.append(("version", "==", key, False, 0))

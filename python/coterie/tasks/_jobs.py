@@ -132,8 +132,8 @@ class Job(JobReference, Generic[R]):
     def retry(self) -> bool:
         """Enqueue a failed job again, with the same id and all its tries. Return False if the job has not failed.
 
-        The jobs that have failed because they depend on it wait for it again. If it has itself returned a job that has
-        failed, that one is retried.
+        The jobs that have failed because they depend on it wait for it again. If it has itself failed because of other
+        jobs, among its arguments or returned, those are retried too.
         """
         return steering.retry(self._store, self.id)
 

@@ -35,6 +35,11 @@ class NewJob(NamedTuple):
         """Its id."""
         return self.item.name.decode()
 
+    @property
+    def parent(self) -> str:
+        """The id of the job that records it."""
+        return self.record.rpartition(b"/")[2].partition(b".")[0].decode()
+
     def with_rules(self, keys: Layout, **rules: object) -> NewJob:
         """Return this job with further rules."""
         item = self.item
@@ -109,6 +114,14 @@ class Pins:
         ]
         written = {step[1] for step in besides}
         return conditions, [step for step in steps if step[1] not in written]
+
+
+def check_unreturned(parent: JobState) -> None:
+    """Raise `TaskError` if a job has forgotten its children, so that a try which is still running would repeat them."""
+    if parent.item is None or "returned" in rules_of(parent.item.value):
+        raise TaskError(
+            f"this try enqueues no more jobs, because its worker was taken for lost, and the job {parent.job} has ended without it"
+        )
 
 
 def size_of_steps(steps: Sequence[Step]) -> int:

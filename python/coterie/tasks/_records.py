@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -16,7 +16,7 @@ from coterie._cluster.recipes.queues.backlog import StoredItem, rules_of, task_o
 from coterie._cluster.recipes.queues.survey import QueueSurvey
 from coterie.exceptions import CompactedError
 from coterie.tasks._states import JobStatus, is_running
-from coterie.tasks._values import decode_result, decoded, encode_job, enqueued_in, to_json
+from coterie.tasks._values import decode_result, decoded, encode_job, enqueued_in, handler_name, to_json
 
 if TYPE_CHECKING:
     from coterie.tasks._store import JobStore
@@ -35,9 +35,6 @@ _PARTS: dict[str | None, tuple[str, ...]] = {
     "canceled": ("record",),
     None: (*_LIVE, "failed", "record", "result"),
 }
-
-#: Returns the object for the id of a job among the arguments of another.
-JobReader = Callable[[str], object]
 
 
 class JobInfo(NamedTuple):
@@ -155,19 +152,30 @@ def encode_record(
     return b'["%b", %d, %.6f, %.6f, %b, %d]\n%b\n%b' % fields
 
 
-def call_of(value: bytes, read_job: JobReader) -> tuple[str, list[Any], dict[str, Any]]:
+def call_of(store: JobStore, value: bytes) -> tuple[str, list[Any], dict[str, Any]]:
     """Return the task and the arguments of a job. They are empty for an item that is not a job."""
     try:
-        job = decoded(value, read_job)
+        job = decoded(value, store.job)
     except (ValueError, RecursionError):
         return "", [], {}
-    return job["task"], job["args"], job["kwargs"]
+    is_handler = "handles" in rules_of(value)
+    return job["task"], [handled_failure(store, job, None)] if is_handler else job["args"], job["kwargs"]
+
+
+def handled_failure(store: JobStore, handler: dict[str, Any], failed: Mapping[str, bytes] | None) -> Failure:
+    """Return the argument of a handler's job. `failed` has the failed job, if the handler's was too small for it."""
+    id, fields = handler["rules"]["handles"], handler["failure"]
+    value = (failed or {}).get(id) or (fields["call"] or "").encode()
+    item = StoredItem(0, 0, id.encode(), 0, 0.0, fields["tries"], fields["reason"], value)
+    return failure_of(store, item, fields["last_try"])._replace(
+        task=handler["task"].removesuffix(handler_name(""))
+    )
 
 
 def failure_of(store: JobStore, item: StoredItem, last_try: dict[str, Any]) -> Failure:
     """Return the record of a failed item, given the record of its last try."""
     times = _datetime(enqueued_in(item.value)), _datetime(last_try.get("finished"))
-    call = call_of(item.value, store.job)
+    call = call_of(store, item.value)
     return Failure(
         store.public_id(item.name.decode()),
         *call,
@@ -279,7 +287,7 @@ class _Page:
                 info = info._replace(progress=decode_result(entries["progress"].value))
         if task not in (None, name := task_of(value)):
             return None
-        _, args, kwargs = call_of(value, self._store.job) if has_arguments else ("", None, None)
+        _, args, kwargs = call_of(self._store, value) if has_arguments else ("", None, None)
         return info._replace(
             id=self._store.public_id(job),
             task=name,

@@ -57,13 +57,13 @@ class Results:
         """Return the keys to store when a job is removed, each with its value and its lifetime. The result is first."""
         store = self._store
         job = current.attempt.job
-        values = [(store.key("result", job), outcome.result, store.result_ttl)]
+        values = [(store.key("result", job), outcome.result, current.result_ttl)]
         if store.keeps_history:
             values.append(
                 (store.key("history", job), _encode_history(current, is_last=True), store.result_ttl)
             )
         else:
-            values.append((store.key("record", job), _encode_record(current, outcome), store.result_ttl))
+            values.append((store.key("record", job), _encode_record(current, outcome), current.result_ttl))
         return values
 
     def finish(self, item: WorkItem, current: Try, outcome: Outcome) -> None:
@@ -80,9 +80,10 @@ class Results:
                 if self._aborted.wait(INTERVAL):
                     break
         if result is None:
-            _log.warning(
-                "%s has succeeded too late: it was canceled, or others have acted on its failure", job
-            )
+            if not current.is_chore:
+                _log.warning(
+                    "%s has succeeded too late: it was canceled, or others have acted on its failure", job
+                )
             item.postpone(0)  # its item has changed, so this fails
             return
         # If no job needs this key, it is garbage.
@@ -103,7 +104,7 @@ class Results:
         store = self._store
         job = current.attempt.job
         # The second conditions are for a job that a client of 0.10.0 has retried, which leaves the note of its failure.
-        choices = self._is_in_time(job), [unchanged(item)]
+        choices = [[unchanged(item)]] if current.is_chore else [self._is_in_time(job), [unchanged(item)]]
         if (conditions := next((each for each in choices if store.commit(each, [])[0]), None)) is None:
             return None
         if not store.keeps_history:
@@ -112,7 +113,9 @@ class Results:
         reason = outcome.reason
         if not reason:
             try:
-                is_stored, *_ = store.commit(conditions, [store.step_to_keep("result", job, outcome.result)])
+                is_stored, *_ = store.commit(
+                    conditions, [store.step_to_keep("result", job, outcome.result, current.result_ttl)]
+                )
             except (*OUTAGES, StoppedError):
                 raise
             except RequestError as error:
@@ -127,7 +130,8 @@ class Results:
 
     def _is_in_time(self, job: str) -> list[Compare]:
         """Return the conditions that a job was not canceled, and that nobody has acted on its failure."""
-        keys = self._store.key("stop", job), self._store.keys.note(job, "final")
+        store = self._store
+        keys = store.key("stop", job), store.key("canceled", job), store.keys.note(job, "final")
         return [("version", "==", key, False, 0) for key in keys]
 
     def forward(self, item: WorkItem, current: Try, outcome: Outcome) -> None:

@@ -338,6 +338,10 @@ def prepare_call(
     try:
         job = decoded(attempt.value, functools.partial(_argument, attempt))
     except (ValueError, RecursionError) as error:
+        if attempt.arguments:
+            return outcome_of(
+                "given up", ValueError(f"the results cannot take the places of their jobs: {error}")
+            )
         return outcome_of("given up", ValueError(f"the item {attempt.value[:200]!r} is not a job: {error}"))
     try:
         call = call_plain(lambda: store.prepare(attempt, job))
@@ -354,7 +358,7 @@ def _argument(attempt: Attempt, job: str) -> object:
 
 def _new_run(store: JobStore, attempt: Attempt, call: Call, *, is_drained: bool) -> Run:
     job = RunningJob(store.public_id(attempt.job), call.task.name, attempt.number, call.tries)
-    return Run(store, attempt.job, job, is_drained=is_drained)
+    return Run(store, attempt.job, job, attempt.value, is_drained=is_drained)
 
 
 def run_call(store: JobStore, attempt: Attempt, call: Call, scope: Scope, report: Reporter) -> Outcome:

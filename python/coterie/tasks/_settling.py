@@ -63,7 +63,7 @@ _END_OVERHEAD = 1024
 class Try:
     """A try that this worker has begun, and has not yet ended."""
 
-    def __init__(self, settler: Settler, item: WorkItem, attempt: Attempt) -> None:
+    def __init__(self, settler: Settler, item: WorkItem, attempt: Attempt, result_ttl: float) -> None:
         self._settler = settler
         self.attempt = attempt
         #: The job's item. More follow if the worker loses its lease, and is offered the job again.
@@ -78,6 +78,8 @@ class Try:
         self.is_stopped = False
         #: The job that its function has returned.
         self.returned = ""
+        #: For how many seconds its result is kept.
+        self.result_ttl = result_ttl
         #: Why the previous try has failed, if it has.
         self.last_error = ""
         #: The entry of this try in the job's history.
@@ -147,13 +149,15 @@ class Settler:
         """Return the try for an item. Return None if its job is running here already, or is not to run."""
         stored = stored_item_of(item)
         job = stored.name.decode()
-        current = Try(self, item, Attempt(job, item.tries, item.value, self._worker, time.time(), []))
+        attempt = Attempt(job, item.tries, item.value, self._worker, time.time(), [])
+        current = Try(self, item, attempt, self._store.result_ttl)
         with self._lock:
             if (earlier := self.running.setdefault(job, current)) is not current:
                 earlier.items.append(item)
                 return None
         try:
             if stored.key.startswith(self._store.keys.item_prefixes[1]) and (rules := rules_of(item.value)):
+                current.result_ttl = max(current.result_ttl, rules.get("unique_until", 0.0) - time.time())
                 if not self._obey(current, self._chores.decide(stored, rules)):
                     return None
             elif item.tries == 1 and is_too_late(self._store, stored):
@@ -303,7 +307,7 @@ class Settler:
                 _log.warning(
                     "the end of %s is stored when the cluster is back: %s", current.attempt.job, error
                 )
-        if lost is None or current.is_chore:
+        if lost is None:
             return
         try:
             self._after_loss(current, lost)
@@ -316,7 +320,8 @@ class Settler:
         job = current.attempt.job
         entry = store.client.kv.entry(store.keys.item_prefixes[1] + job.encode())
         if entry is None or "canceled" not in rules_of((item := StoredItem.of(entry)).value):
-            _log.warning("%s", error)
+            if not current.is_chore:  # any client or worker may end such a job first
+                _log.warning("%s", error)
             return
         steering.remove_canceled(store, item, self._note(job, "progress"))
         if current.returned:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.client.cores import Step
 from coterie._cluster.recipes.queues.backlog import StoredItem, rules_of, unchanged, with_rules
+from coterie._cluster.recipes.queues.queues_sync import consumer_of
 from coterie._cluster.recipes.queues.scheduling import Links
 from coterie._cluster.recipes.queues.survey import QueueSurvey
 from coterie._cluster.recipes.queues.tested import note_enqueued
@@ -20,8 +21,6 @@ from coterie.tasks._states import CANCELED
 if TYPE_CHECKING:
     from coterie.tasks._store import JobStore
 
-# The length of the id of a job without ``key=``.
-_UNGROUPED_ID = 32
 # Seconds for which a worker can find the request to stop a job. One that is away for so long has lost the job.
 _STOP_TTL = 3600.0
 
@@ -92,8 +91,8 @@ def cancellation(store: JobStore, item: StoredItem, progress: bytes) -> list[Ste
         steps.append(("put", store.keys.outcome(job), CANCELED))
     if "canceled" in rules_of(item.value):
         steps.append(("delete", store.key("stop", job), False))
-    unique = store.key("unique", job[:-_UNGROUPED_ID])
-    if len(job) > _UNGROUPED_ID and store.client.kv.get(unique) == item.name:
+    unique = store.keys.unique(item.group)
+    if item.group and store.client.kv.get(unique) == item.name:
         steps.append(("delete", unique, False))
     record = encode_record("canceled", item.value, item.tries, (item.started, time.time()), "", progress)
     with contextlib.suppress(QuotaError):
@@ -114,19 +113,22 @@ def _ask_to_stop(store: JobStore, item: StoredItem) -> bool:
     return store.commit([unchanged(item)], steps)[0]
 
 
-def retry(store: JobStore, job: str) -> bool:
-    """Enqueue a failed job again, and those that have failed for it. Return False if it has not failed."""
-    failure = _failure_of(store, job)
-    # A job that has returned a failed one ends as that does.
-    seen = set()
-    while failure is not None and "returned" in (rules := rules_of(failure.value)):
-        seen.add(failure.name)
-        if (cause := _failure_of(store, rules["needs"][0])) is None or cause.name in seen:
-            break
-        failure = cause
-    if failure is None or not _revive(store, failure):
+def discard(store: JobStore, job: str) -> bool:
+    """Delete a failed job. Return False if it has not failed. `delete_garbage` should follow the last call."""
+    if (failure := _failure_of(store, job)) is None:
         return False
-    revived = [failure.name.decode()]
+    if is_deleted := store.commit([unchanged(failure)], store.keys.discarding(failure))[0]:
+        consumer_of(store.queue).release_keys([failure])
+    return is_deleted
+
+
+def retry(store: JobStore, job: str) -> bool:
+    """Enqueue a failed job again, with those for which it has failed and vice versa. Return False if it has not failed."""
+    if (failure := _failure_of(store, job)) is None:
+        return False
+    # Its causes first, or a worker would fail it again.
+    revived = [each.name.decode() for each in _with_causes(store, failure) if _revive(store, each)]
+    is_retried = failure.name.decode() in revived
     # A dependent may fail until its argument is revived, so a copy of the queue is read again after each change.
     count = 0
     while count < len(revived):
@@ -134,15 +136,35 @@ def retry(store: JobStore, job: str) -> bool:
         links = link_finder(store)
         for each in revived:  # it grows
             revived += _revive_dependents(store, each, links)
-    return True
+    return is_retried
+
+
+def _with_causes(store: JobStore, failure: StoredItem) -> list[StoredItem]:
+    """Return a failure and the failures that it follows from, each after its own causes."""
+    ordered: list[StoredItem] = []
+    seen = {failure.name.decode()}
+    pending = [(failure, _unrun_for(failure))]
+    while pending:
+        _, needs = pending[-1]
+        if not needs:
+            ordered.append(pending.pop()[0])
+        elif (job := needs.pop()) not in seen:
+            seen.add(job)
+            if (entry := store.client.kv.entry(store.keys.failed + job.encode())) is not None:
+                pending.append((item := StoredItem.of(entry), _unrun_for(item)))
+    return ordered
+
+
+def _unrun_for(failure: StoredItem) -> list[str]:
+    """Return the jobs whose failure would have failed this one. With `allow_failures`, it has failed by itself."""
+    rules = rules_of(failure.value)
+    return [] if "allow_failures" in rules else rules.get("needs", [])
 
 
 def _revive_dependents(store: JobStore, job: str, links: LinkFinder) -> list[str]:
     names = links(job).revivable if store.keys.needed(job) in store.client.kv else []
     failures = filter(None, (_failure_of(store, name) for name in names))
-    # With `allow_failures`, a job has run, and has failed by itself.
-    doomed = [each for each in failures if "allow_failures" not in rules_of(each.value)]
-    return [each.name.decode() for each in doomed if _revive(store, each)]
+    return [each.name.decode() for each in failures if _unrun_for(each) and _revive(store, each)]
 
 
 def _failure_of(store: JobStore, job: str) -> StoredItem | None:

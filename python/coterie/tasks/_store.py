@@ -9,7 +9,7 @@ A job is an item of a work queue. These keys lie beside the queue's own, and end
 - ``stop/``: empty. It asks the worker of a running job to stop it.
 
 ``unique/GROUP`` holds the id of a job for its ``unique_for``. A job's notes are its ``progress``, the ``error`` of its last
-failed try, and ``final``, which says that others have acted on its failure.
+failed try, ``returned``, and ``final``, which says that others have acted on its failure.
 
 `store/scheduler/keys.rs` describes the keys of lines, pauses, workers, outcomes, children and notes.
 """
@@ -55,10 +55,10 @@ from coterie._cluster.recipes.rates import Rate
 from coterie.exceptions import ConfigError, CoterieError, QuotaError, StoppedError
 from coterie.tasks import _framework as framework, _requests_sync as requests, _steering as steering
 from coterie.tasks._enqueuing_sync import Enqueuer
-from coterie.tasks._new_jobs import NewJob
-from coterie.tasks._records import failure_of
+from coterie.tasks._new_jobs import NewJob, check_unreturned
+from coterie.tasks._records import handled_failure
 from coterie.tasks._states import JobState
-from coterie.tasks._values import JobReference, encode_job
+from coterie.tasks._values import JobReference, encode_job, handler_name
 
 Hook = Callable[[], object]
 
@@ -140,11 +140,12 @@ class TaskSpec:
         kwargs: dict[str, object],
         line: str | None = None,
         now: float | None = None,
+        depth: int = 0,
     ) -> tuple[bytes, list[JobReference]]:
         """Return the value of the queue item for a job with these arguments, and the jobs among them."""
         try:
             self._bind(args, kwargs)
-            return encode_job(self.name, args, kwargs, line, now)
+            return encode_job(self.name, args, kwargs, line, now, depth)
         except (TypeError, ValueError) as error:
             raise TypeError(
                 f"the task {self.name!r} cannot be enqueued with these arguments: {error}"
@@ -339,18 +340,14 @@ class JobStore:
         if job["task"] not in self.tasks:
             raise UnknownTaskError(f"no registered task is named {job['task']!r}")
         task = self.tasks[job["task"]]
-        args = [self._failure_in(attempt, job)] if task.is_handler and "failure" in job else job["args"]
+        args = (
+            [handled_failure(self, job, attempt.arguments)]
+            if task.is_handler and "failure" in job
+            else job["args"]
+        )
         call = Call(task, self.tries, args, job["kwargs"])
         call.keeps_types = "format" in job
         return call
-
-    def _failure_in(self, attempt: Attempt, job: dict[str, Any]) -> object:
-        id, fields = job["rules"]["handles"], job["failure"]
-        value = (attempt.arguments or {}).get(id) or (fields["call"] or "").encode()
-        item = StoredItem(0, 0, id.encode(), 0, 0.0, fields["tries"], fields["reason"], value)
-        return failure_of(self, item, fields["last_try"])._replace(
-            task=job["task"].removesuffix(handler_name(""))
-        )
 
     def report_failure(self, attempt: Attempt, tries: list[dict[str, Any]], error: BaseException) -> None:
         """In the worker, tell a framework that a job has failed for good, where the job's process could not."""
@@ -384,6 +381,13 @@ class JobStore:
         if len(keys) < _SCAN_MIN or len(keys) < kv.count(prefix) * _SCAN_SHARE:
             return [kv.get(key) for key in keys]
         return [*map({entry.key: entry.value for entry in kv.range(prefix)}.get, keys)]
+
+    def check_parent(self, job: str) -> None:
+        """Raise `TaskError` if a job whose try wants to enqueue has ended without that try."""
+        if self.forward is not None:
+            self.forward("check_parent", job)
+        else:
+            check_unreturned(self.read(job, tells_running=False))
 
     def enqueue(self, jobs: Sequence[NewJob]) -> list[str]:
         """Do as `Enqueuer.add` does, if the store has room."""
@@ -459,11 +463,11 @@ class JobStore:
         self.make_room(size_of(key, value))
         self.client.kv.put(key, value, ttl=self.result_ttl)
 
-    def step_to_keep(self, part: str, job: str, value: bytes) -> Step:
+    def step_to_keep(self, part: str, job: str, value: bytes, ttl: float | None = None) -> Step:
         """Do as `keep` does, but return the write as the step of a transaction."""
         key = self.key(part, job)
         self.make_room(size_of(key, value))
-        return "put", key, value, self.result_ttl
+        return "put", key, value, ttl or self.result_ttl
 
     def step_to_move(self, job: str, other: str) -> Step:
         """Return the write by which another job stands for one that is removed."""
@@ -512,11 +516,6 @@ class JobStore:
 def _memory_client(_process: int) -> Client:
     """Return the store of Django's tests. Each process has its own, because a fork cannot use that of its parent."""
     return connect("memory:", timeout=60)
-
-
-def handler_name(task: str) -> str:
-    """Return the name of the task that gets the failures of another."""
-    return f"{task}.on_failure"
 
 
 def is_generator(function: Callable[..., object]) -> bool:

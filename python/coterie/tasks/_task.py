@@ -22,8 +22,8 @@ from coterie.tasks._running import delay_or_now
 from coterie.tasks._store import (
     JobStore,
     TaskSpec,
-    handler_name,
 )
+from coterie.tasks._values import handler_name
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -93,6 +93,7 @@ class Task(Generic[P, R_co]):
         gets their results in their places. Type checkers allow that among the first three positional arguments.
 
         In a job that is retried, the nth call with the same arguments returns the job that an earlier try has enqueued.
+        That holds wherever `current_job` returns the job, so a thread needs the job's context.
 
         Raises
         ------
@@ -216,7 +217,7 @@ class Task(Generic[P, R_co]):
             stands for its text.
         unique_for
             With `key`: `enqueue` also returns a job with that key which is running, or was enqueued with this option less
-            than so many seconds ago, unless it was canceled.
+            than so many seconds ago, unless it was canceled or discarded. Its result is kept for as long.
         line
             The jobs that have the same line run one at a time and in order, whatever their tasks and priorities. A job
             joins its line when it is due and its arguments have ended. It holds the line from its first start until its

@@ -8,7 +8,9 @@ those of `store/scheduler/keys.rs`, a job may have these rules:
 
 - ``"held"``: it waits for Django's transaction, and absorbs no duplicate.
 - ``"handles"``: the id of the failed job for which it calls a handler.
-- ``"started"``: when the try started that has returned a job.
+- ``"started"`` and ``"has_handler"``: for a job that has returned another, when that try started, and whether its task has
+  a handler. So any worker can end it.
+- ``"unique_until"``: until when it absorbs duplicates, and so its result is kept.
 
 Release 0.9.0 knows no tags. So that it never takes one for a dict:
 
@@ -41,6 +43,7 @@ _TAGGED_JOB = b'{"tagged": true, '
 _TAGGED_TASK = " (for workers newer than 0.9.0)"
 _TAGGED_RESULT = b"for clients newer than 0.9.0: "
 _ENQUEUED = re.compile(rb', "enqueued": ([\d.]+)\}$')
+_DEPTH = re.compile(rb', "depth": (\d+), "enqueued": [\d.]+\}$')
 _JOB_TYPES = str, list, dict
 _ENCODER = json.JSONEncoder(ensure_ascii=False)
 
@@ -58,15 +61,23 @@ def is_in_queue(job: JobReference, store: JobStore) -> bool:
 
 
 def encode_job(
-    task: str, args: Sequence[object], kwargs: dict[str, object], line: str | None, enqueued: float | None
+    task: str,
+    args: Sequence[object],
+    kwargs: dict[str, object],
+    line: str | None,
+    enqueued: float | None,
+    depth: int = 0,
 ) -> tuple[bytes, list[JobReference]]:
     """Return the value of a job's queue item, without rules, and the jobs among its arguments.
 
-    Raise `TypeError` or `ValueError` for an argument that cannot be stored.
+    `depth` is the number of its ancestors. Raise `TypeError` or `ValueError` for an argument that cannot be stored.
     """
     jobs: list[JobReference] = []
     head = {"task": task} if line is None else {"task": task, "line": line}
-    fields = {**head, "args": [*args], "kwargs": kwargs, "format": _FORMAT, "enqueued": enqueued}
+    fields: dict[str, object] = {**head, "args": [*args], "kwargs": kwargs, "format": _FORMAT}
+    if depth:
+        fields["depth"] = depth
+    fields["enqueued"] = enqueued
     job, has_tags = tagged_json(fields, functools.partial(_tag_argument, jobs))
     if not has_tags:
         return job, jobs
@@ -85,13 +96,23 @@ def encode_handler(
 
 
 def call_in(value: bytes) -> bytes:
-    """Return the start of a job, which is the same whenever it is enqueued."""
+    """Return a job without its time and its last brace."""
     return value.rpartition(b', "enqueued": ')[0] or value[:-1]
 
 
 def enqueued_in(value: bytes) -> float | None:
     """Return when a job was enqueued; None if 0.10.0 or an earlier release did so."""
     return float(match[1]) if (match := _ENQUEUED.search(value[-48:])) else None
+
+
+def depth_in(value: bytes) -> int:
+    """Return how many ancestors a job has."""
+    return int(match[1]) if (match := _DEPTH.search(value[-80:])) else 0
+
+
+def handler_name(task: str) -> str:
+    """Return the name of the task that gets the failures of another."""
+    return f"{task}.on_failure"
 
 
 def decoded(value: bytes, read_job: Callable[[str], object] = str) -> dict[str, Any]:

@@ -5,6 +5,7 @@ import contextlib
 import functools
 import logging
 import pickle
+import threading
 import time
 from collections import Counter
 from unittest import mock
@@ -14,7 +15,9 @@ import pytest
 import coterie
 import coterie.testing
 from coterie.tasks import Postpone, Tasks, current_job
+from coterie.tasks._running import Outcome
 from coterie.tasks._schedules import Scheduler
+from coterie.tasks._settling import Settler
 from support.cluster.choosers import any_chooser_fixture  # noqa: F401 - a fixture
 from support.tasks.graphs import Graphs, check_random_graph, ends_of, keys_left
 from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
@@ -150,6 +153,32 @@ def test_a_failure_fails_the_dependents_and_its_retry_revives_them(tasks, same):
     assert (last.result(), keys_left(tasks)) == (([1, 2], 3), [])
 
 
+def test_a_retry_of_a_dependent_retries_its_causes(tasks, same):
+    cards, handled = {}, []
+    charge = tasks.task(lambda card: cards[card], name="charge", tries=1)
+    report = tasks.task(lambda: same.enqueue(charge.enqueue_many(zip("ab"))), name="report")
+    report.on_failure(lambda failure: handled.append(failure.id))
+    job = report.enqueue()
+    tasks.drain()
+    cards.update(a=1, b=2)
+    assert job.retry()
+    tasks.drain()
+    assert (job.result(), handled) == ([1, 2], [job.id])
+
+
+def test_discarded_failures_free_the_results_that_they_needed(tasks, same):
+    tasks.task(divmod).enqueue(same.enqueue(1), 0)
+    tasks.drain()
+    tasks.queue.discard_failures()
+    assert not tasks.client.kv.range(tasks._store.keys.outcome(""))
+
+
+def test_a_result_that_a_set_cannot_hold_fails_the_job_with_that_cause(tasks, same):
+    job = same.enqueue({same.enqueue({})})
+    tasks.drain()
+    assert "unhashable" in job.info().error
+
+
 def test_all_failures_are_retried_with_their_ids(tasks, same):
     cards = {}
     job = same.enqueue([same.enqueue(2), tasks.task(lambda: cards["a"], name="charge").enqueue()])
@@ -250,6 +279,61 @@ def test_a_loop_takes_constant_space(tasks, same, priority):
     assert keys_left(tasks) == []
 
 
+def test_only_a_loop_merges_jobs_of_different_tasks(tasks, same):
+    ping = tasks.task(lambda left: pong.enqueue(left), name="ping")  # noqa: PLW0108 - it does not exist yet
+    pong = tasks.task(lambda left: ping.enqueue(left - 1) if left else same.enqueue("end"), name="pong")
+    same.pause()
+    short, long = ping.enqueue(0), ping.enqueue(60)
+    tasks.drain()
+    expire_results(tasks)
+    middle = tasks.job(*short.info().depends_on).info()
+    assert (middle.task, middle.status, tasks.queue.qsize() < 40) == ("pong", "waiting", True)
+    same.resume()
+    tasks.drain()
+    assert long.result() == "end"
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_any_worker_ends_a_job_that_has_returned_another(tasks, fails):
+    invert = tasks.task(lambda number: 1 / number, name="invert", tries=1)
+    old = tasks.task(lambda: invert.enqueue(0 if fails else 1), name="old")
+    old.on_failure(print)
+    invert.pause()
+    job = old.enqueue()
+    tasks.drain()
+    invert.resume()
+    renamed = Tasks("shop", tasks.client)
+    renamed.task(invert.__wrapped__, name="invert", tries=1)
+    with renamed._store.worker_queue() as queue:
+        settler = Settler(renamed._store, queue, threading.Event())
+        for _ in range(2):
+            settler.run(
+                queue.get(timeout=TIMEOUT),
+                lambda _: Outcome("given up") if fails else Outcome("done", result=b"1"),
+            )
+    assert (job.status(), len(tasks.jobs(task="old.on_failure"))) == ("failed" if fails else "done", fails)
+
+
+@pytest.mark.parametrize("race", ["returned", "dependent"])
+def test_a_cancellation_wins_against_a_worker_that_is_ending_the_job(tasks, same, race):
+    first = same.enqueue(1)
+    job = tasks.task(lambda: first, name="forward").enqueue() if race == "returned" else same.enqueue(first)
+    same.pause()
+    tasks.drain()
+    same.resume()
+    with tasks._store.worker_queue() as queue:
+        settler = Settler(tasks._store, queue, threading.Event())
+        if race == "returned":
+            settler.run(queue.get(timeout=0), lambda _: Outcome("done", result=b"1"))
+        else:
+            with mock.patch("coterie.tasks._steering.cancel_relatives"):
+                first.cancel()
+        item = queue.get(timeout=TIMEOUT)
+        assert job.cancel(running=True)
+        settler.run(item, lambda _: pytest.fail("it ran"))
+        assert (job.status(), tasks.queue.qsize()) == ("canceled", 0)
+
+
 def test_a_job_cannot_return_itself_or_a_job_that_waits_for_it(tasks, same):
     itself = tasks.task(lambda: tasks.job(current_job().id), name="itself").enqueue()
     cycle = tasks.task(
@@ -306,6 +390,45 @@ def test_a_retry_does_not_repeat_children(tasks, queue):
     assert charged == [1, 1, 2, *range(10, 65)]
     tasks.queue.discard_failures()
     assert keys_left(tasks) == []
+
+
+@pytest.mark.parametrize("queue", ["shop", "other"])
+@pytest.mark.parametrize("returns_job", [False, True])
+def test_a_lost_try_enqueues_nothing_after_its_job_has_ended(tasks, queue, returns_job):
+    charge = (tasks if queue == "shop" else Tasks(queue, tasks.client)).task(abs)
+    later, errors = tasks.task(repr), []
+
+    @tasks.task
+    def order():
+        if current_job().try_number == 1:
+            tasks.client.kv.delete(prefix=tasks._store.keys.consumers)
+            tasks.drain()
+        try:
+            charge.enqueue(1)
+        except coterie.TaskError as error:
+            errors.append(str(error))
+            raise
+        return later.enqueue(1) if returns_job else None
+
+    later.pause()
+    order.enqueue()
+    tasks.drain()
+    assert ["taken for lost" in error for error in errors] == [True]
+    assert len(Tasks(queue, tasks.client).jobs(task="abs")) == 1
+
+
+def test_a_retry_recognizes_equal_dicts_and_sets(tasks, same):
+    children = []
+
+    @tasks.task(tries=2)
+    def parent():
+        keys = [0, 8, 16][:: -1 if children else 1]
+        children.append(same.enqueue([dict.fromkeys(map(str, keys)), set(keys)]))
+        raise OSError
+
+    parent.enqueue()
+    tasks.drain()
+    assert children[0] == children[1]
 
 
 def test_the_results_of_children_stay_until_the_function_returns(tasks, same):

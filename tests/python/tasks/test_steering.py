@@ -64,6 +64,7 @@ def test_a_handler_is_retried_and_has_no_handler(tasks):
     divide.enqueue(1, 0)
     tasks.drain()
     assert [(it.task, it.tries) for it in tasks.failures()] == [("divmod", 1), ("divmod.on_failure", 5)]
+    assert tasks.failures()[1].args == [tasks.failures()[0]]
     with pytest.raises(coterie.ConfigError, match="already has a handler"):
         divide.on_failure(print)
     with pytest.raises(coterie.ConfigError, match="takes one argument"):
@@ -218,6 +219,27 @@ def test_a_unique_job_absorbs_duplicates_while_it_runs_and_afterward(tasks):
     assert once.enqueue() != job
     with pytest.raises(coterie.ConfigError, match="without key="):
         hook.options(unique_for=60).enqueue()
+
+
+def test_a_unique_job_keeps_its_result_for_as_long_as_it_absorbs(tasks, same):
+    job = tasks.task(lambda: same.enqueue(1), name="hook").options(key="a", unique_for=86_400).enqueue()
+    tasks.drain()
+    assert tasks.client.kv.ttl(tasks._store.key("result", job.id)) > 86_000
+
+
+def test_a_discarded_job_absorbs_no_duplicate(tasks):
+    divide = tasks.task(divmod).options(key="a", unique_for=60)
+    job = divide.enqueue(1, 0)
+    tasks.drain()
+    assert divide.enqueue(1, 0) == job
+    tasks.queue.discard_failures()
+    assert divide.enqueue(1, 0) != job
+
+
+def test_a_drain_cancels_a_job_that_would_expire_during_its_delay(tasks, same):
+    job = same.options(delay=3600, expires=60).enqueue(1)
+    tasks.drain()
+    assert job.status() == "canceled"
 
 
 def test_a_uuid_stands_for_its_text(same):

@@ -360,3 +360,23 @@ def test_a_rollback_logs_a_job_of_django_by_the_id_of_its_result(caplog):
     with rolled_back():
         result = decline.enqueue()
     assert f"commit_cases.decline {result.id} is canceled, because its transaction" in caplog.text
+
+
+@task
+def send_mail(text):
+    calls.append(text)
+
+
+def test_a_retry_repeats_a_task_of_django_only_after_a_rollback():
+    own, ids = Tasks("own"), []
+
+    @own.task(tries=4)
+    def order():
+        with rolled_back() if current_job().try_number == 1 else contextlib.nullcontext():
+            ids.append(send_mail.enqueue("thanks").id)
+        raise OSError
+
+    order.enqueue()
+    own.drain()
+    default_task_backend.drain()
+    assert (calls, ids[0] != ids[1], len(set(ids[1:]))) == (["thanks"], True, 1)

@@ -151,16 +151,19 @@ impl WorkScheduler {
         let mut candidates = Vec::new();
         for (task, items) in &self.tasks {
             choice.awaits_end |= items.in_line > 0 || items.blocked > 0;
-            if !items.chores.is_empty() && profile.is_none_or(|profile| profile.knows(task)) {
-                let ready = items.chores.iter().peekable();
-                candidates.push(Candidate { task, ready, slots: None, rate: None, has_chores: true });
+            let is_known = || profile.is_none_or(|profile| profile.knows(task));
+            for (chores, is_for_anyone) in items.chores.iter().zip([false, true]) {
+                if !chores.is_empty() && (is_for_anyone || is_known()) {
+                    let ready = chores.iter().peekable();
+                    candidates.push(Candidate { task, ready, slots: None, rate: None, has_chores: true });
+                }
             }
             if items.ready.is_empty() {
                 continue;
             }
             if self.is_paused(task) {
                 choice.obstacles.push((task.to_string(), Obstacle::Paused));
-            } else if profile.is_none_or(|profile| profile.knows(task)) {
+            } else if is_known() {
                 let mut candidate = candidate(task, items, limits);
                 // Nobody can count the items of a consumer without an id as running.
                 candidate.slots =
@@ -204,7 +207,7 @@ impl WorkScheduler {
         let counts = self.tasks.iter().map(|(task, items)| {
             let candidate = candidate(task, items, &self.limits);
             let rooms = candidate.rate.map(|rate| (&rate.key, room_of(rate))).into_iter().collect();
-            let ready = (items.ready.len() + items.chores.len()) as u64;
+            let ready = (items.ready.len() + items.chores[0].len() + items.chores[1].len()) as u64;
             let obstacle = match ready == 0 {
                 _ if self.is_paused(task) => Some(Obstacle::Paused),
                 true => None,

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::keys::{self, CHILDREN, FAILED, ITEM_PREFIXES, NEEDED, OUTCOMES};
-use super::{JobLinks, Name, Path, Revision, WorkScheduler, toggle};
+use super::{Item, JobLinks, Name, Path, Revision, WorkScheduler, toggle};
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Graph {
@@ -183,9 +183,7 @@ impl WorkScheduler {
         JobState {
             is_live: items.iter().any(Option::is_some),
             has_failed: failure.is_some(),
-            has_returned: items[1]
-                .and_then(|item| item.rules.as_ref())
-                .is_some_and(|it| it.returned.is_some()),
+            has_returned: items[1].is_some_and(Item::has_returned),
             ended: failure.map(|(_, created)| *created).or(outcome).unwrap_or(0),
         }
     }

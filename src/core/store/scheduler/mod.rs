@@ -128,6 +128,10 @@ impl Item {
         self.rules.as_ref()?.expires.filter(|_| self.tries == 0)
     }
 
+    fn has_returned(&self) -> bool {
+        self.rules.as_ref().is_some_and(|rules| rules.returned.is_some())
+    }
+
     fn condition(&self, now: Time) -> Condition {
         let Some(rules) = &self.rules else { return Condition::Free };
         let is_doomed = rules.is_canceled
@@ -152,7 +156,8 @@ impl Item {
 struct TaskItems {
     /// The items that nothing of their own holds back.
     ready: BTreeSet<Place>,
-    chores: BTreeSet<Place>,
+    /// The chores that need a worker which knows the task's handler, and those of jobs that have returned another.
+    chores: [BTreeSet<Place>; 2],
     /// The items that are neither running nor blocked, by the time since which they are or will be due.
     ages: BTreeSet<(Time, Path)>,
     /// The items that a worker has given back because it cannot start them.
@@ -348,6 +353,7 @@ impl WorkScheduler {
             toggle(&mut self.timed, (time, path.clone()), is_added);
         }
         let (is_delayed, has_tries) = (due > self.now, item.tries > 0);
+        let has_returned = item.has_returned();
         let count = |count: &mut u64| *count = if is_added { *count + 1 } else { *count - 1 };
         self.change_task(&task, |items| {
             if is_running {
@@ -362,7 +368,7 @@ impl WorkScheduler {
             }
             // In a full store, a consumer reserves an item by a delay, so a chore that has had a try obeys it.
             if condition == Condition::Chore && !(is_delayed && has_tries) {
-                toggle(&mut items.chores, place, is_added);
+                toggle(&mut items.chores[usize::from(has_returned)], place, is_added);
             } else if is_delayed {
                 count(&mut items.delayed);
             } else if is_first {

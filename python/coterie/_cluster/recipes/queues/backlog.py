@@ -76,6 +76,11 @@ class StoredItem(NamedTuple):
         return self.key.rpartition(b"/")[2]
 
     @property
+    def group(self) -> str:
+        """The start of the item's name, if it was added with a `key`; otherwise empty."""
+        return self.name[:-32].decode()
+
+    @property
     def started(self) -> float | None:
         """When a job's latest try has started, until it is given back. It is stored as a negative `due`."""
         return -self.due if self.due < 0 else None
@@ -301,6 +306,10 @@ class Layout:
     def child(self, job: str, name: str) -> bytes:
         """Return a key that names children of a job, until its function returns."""
         return self.home + f"child/{job}.{name}".encode()
+
+    def unique(self, group: str) -> bytes:
+        """Return the key with the id of the job that absorbs its duplicates. `group` is the start of that id."""
+        return self.home + b"unique/" + group.encode()
 
     def note(self, job: str, name: str) -> bytes:
         """Return a key that is deleted when a job is neither in the queue nor among the failures."""

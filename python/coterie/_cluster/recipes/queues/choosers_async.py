@@ -22,7 +22,7 @@ from coterie._cluster.client.cores import OUTAGES, STEPS_MAX, Compare, Finish, S
 from coterie._cluster.client.tasks import Mutex
 from coterie._cluster.client.values import Entry
 from coterie._cluster.recipes.followers_async import Follower
-from coterie._cluster.recipes.queues.backlog import Layout, StoredItem, is_unwritable, unchanged
+from coterie._cluster.recipes.queues.backlog import Layout, StoredItem, is_unwritable, rules_of, unchanged
 from coterie._cluster.recipes.queues.scheduling import (
     Backlog,
     Chosen,
@@ -89,6 +89,23 @@ class Chooser:
                 self.current = self.members
                 return offer
         return await self.current.take(consumer, count, watch.changed_at, isolates=isolates)
+
+    async def delete_garbage(self) -> None:
+        """Delete the keys that no job needs, with a take of no items. Without members, that reads the whole queue."""
+        if self.current is self.members:
+            try:
+                await self.members.take("", 0, 0, isolates=False)
+            except (OverloadedError, StoppedError):
+                raise
+            except RequestError:
+                pass
+            else:
+                return
+        copy = self._new_copy()
+        try:
+            await copy.take("", 0, 0, isolates=False)
+        finally:
+            copy.stop("the queue")
 
     def stop(self, name: str) -> None:
         """Stop the local copy, if there is one, because the program has closed the queue."""
@@ -157,9 +174,7 @@ class CopyChooser(Follower):
         async with self._taking:
             if not self.has_started():
                 await self.follow()
-            revision = max(revision, self._taken_at)
-            await self.wait_until(lambda: self.revision >= revision, _EVENT_TIMEOUT)
-            await self.wait(revision)
+            await self._await_revision(max(revision, self._taken_at))
             await self._delete_garbage()
             return await self._take_first(consumer, count, isolates=isolates)
 
@@ -180,6 +195,12 @@ class CopyChooser(Follower):
                     conditions.append(("version", "==", self._keys.needed(job), False, 0))
             succeeded, _, revision = await self.core.transaction(conditions, steps, [], self.timeout)
             finished += [succeeded] * len(batch)
+        if any(
+            rules_of(item.value) for item, _ in done
+        ):  # its arguments may be garbage, and no take may follow
+            with contextlib.suppress(*OUTAGES):
+                await self._await_revision(revision)
+                await self._delete_garbage()
         return Offer(finished, revision=revision)
 
     async def give_back(self, item: StoredItem, *, has_failed: bool) -> int | None:
@@ -205,10 +226,13 @@ class CopyChooser(Follower):
 
     async def links(self, job: str, revision: int) -> Links:
         """Return what depends on a job, as of a revision or later."""
-        await self.wait_until(lambda: self.revision >= revision, _EVENT_TIMEOUT)
-        await self.wait(revision)
+        await self._await_revision(revision)
         with self.changed:
             return self._backlog.links(job)
+
+    async def _await_revision(self, revision: int) -> None:
+        await self.wait_until(lambda: self.revision >= revision, _EVENT_TIMEOUT)
+        await self.wait(revision)
 
     async def _delete_garbage(self) -> None:
         """Delete the keys that no job needs. Whoever needs one again also writes it again."""

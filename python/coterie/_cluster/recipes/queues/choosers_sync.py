@@ -23,7 +23,7 @@ from coterie._cluster.client.cores import OUTAGES, STEPS_MAX, Compare, Finish, S
 from coterie._cluster.client.threads import Mutex
 from coterie._cluster.client.values import Entry
 from coterie._cluster.recipes.followers_sync import Follower
-from coterie._cluster.recipes.queues.backlog import Layout, StoredItem, is_unwritable, unchanged
+from coterie._cluster.recipes.queues.backlog import Layout, StoredItem, is_unwritable, rules_of, unchanged
 from coterie._cluster.recipes.queues.scheduling import (
     Backlog,
     Chosen,
@@ -90,6 +90,23 @@ class Chooser:
                 self.current = self.members
                 return offer
         return self.current.take(consumer, count, watch.changed_at, isolates=isolates)
+
+    def delete_garbage(self) -> None:
+        """Delete the keys that no job needs, with a take of no items. Without members, that reads the whole queue."""
+        if self.current is self.members:
+            try:
+                self.members.take("", 0, 0, isolates=False)
+            except (OverloadedError, StoppedError):
+                raise
+            except RequestError:
+                pass
+            else:
+                return
+        copy = self._new_copy()
+        try:
+            copy.take("", 0, 0, isolates=False)
+        finally:
+            copy.stop("the queue")
 
     def stop(self, name: str) -> None:
         """Stop the local copy, if there is one, because the program has closed the queue."""
@@ -158,9 +175,7 @@ class CopyChooser(Follower):
         with self._taking:
             if not self.has_started():
                 self.follow()
-            revision = max(revision, self._taken_at)
-            self.wait_until(lambda: self.revision >= revision, _EVENT_TIMEOUT)
-            self.wait(revision)
+            self._await_revision(max(revision, self._taken_at))
             self._delete_garbage()
             return self._take_first(consumer, count, isolates=isolates)
 
@@ -181,6 +196,12 @@ class CopyChooser(Follower):
                     conditions.append(("version", "==", self._keys.needed(job), False, 0))
             succeeded, _, revision = self.core.transaction(conditions, steps, [], self.timeout)
             finished += [succeeded] * len(batch)
+        if any(
+            rules_of(item.value) for item, _ in done
+        ):  # its arguments may be garbage, and no take may follow
+            with contextlib.suppress(*OUTAGES):
+                self._await_revision(revision)
+                self._delete_garbage()
         return Offer(finished, revision=revision)
 
     def give_back(self, item: StoredItem, *, has_failed: bool) -> int | None:
@@ -204,10 +225,13 @@ class CopyChooser(Follower):
 
     def links(self, job: str, revision: int) -> Links:
         """Return what depends on a job, as of a revision or later."""
-        self.wait_until(lambda: self.revision >= revision, _EVENT_TIMEOUT)
-        self.wait(revision)
+        self._await_revision(revision)
         with self.changed:
             return self._backlog.links(job)
+
+    def _await_revision(self, revision: int) -> None:
+        self.wait_until(lambda: self.revision >= revision, _EVENT_TIMEOUT)
+        self.wait(revision)
 
     def _delete_garbage(self) -> None:
         """Delete the keys that no job needs. Whoever needs one again also writes it again."""

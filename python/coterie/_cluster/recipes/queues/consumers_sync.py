@@ -26,7 +26,7 @@ from typing import TypeVar
 
 from coterie._cluster.client.arguments import wait_timeout
 from coterie._cluster.client.contexts_sync import Context
-from coterie._cluster.client.cores import OUTAGES
+from coterie._cluster.client.cores import OUTAGES, Compare
 from coterie._cluster.client.holds import checked_ttl
 from coterie._cluster.client.threads import owner, sleep, try_spawn
 from coterie._cluster.recipes.copies import Uncopied, at_fork
@@ -356,6 +356,23 @@ class QueueConsumer(Uncopied):
         """Call `finish` in the background, retrying until the cluster answers. Return False if the client is closed."""
         can_send = not (self.context.core.is_closed() or self.watch.is_forked)
         return can_send and try_spawn(persist, self.finish, item, returned)
+
+    # Discarding
+
+    def release_keys(self, failures: Sequence[StoredItem]) -> None:
+        """Let no discarded job absorb its duplicates."""
+        for item in failures:
+            if item.group:
+                key = self.keys.unique(item.group)
+                is_owner: Compare = "value", "==", key, False, item.name
+                self.context.core.transaction([is_owner], [("delete", key, False)], [], self.context.timeout)
+
+    def delete_garbage(self) -> None:
+        """Delete the outcomes that no job needs, as each take does. A worker may be idle."""
+        for prefix in self.keys.needed(""), self.keys.outcome(""):
+            if self.context.kv.range(prefix, limit=1, keys_only=True):
+                self.chooser.delete_garbage()
+                return
 
     # Closing
 

@@ -346,8 +346,13 @@ class WorkQueue(Uncopied, Closing):
         >>> asyncio.run(main())
         1 []
         """
+        has_unique_jobs = await self._kv.range(self._keys.unique(""), limit=1, keys_only=True)
+        entries = await self._kv.range(self._keys.failed) if has_unique_jobs else []
+        await self._consumer.release_keys([*map(StoredItem.of, entries)])
         await self._kv.delete(prefix=self._keys.traces)
-        return await self._kv.delete(prefix=self._keys.failed)
+        count = await self._kv.delete(prefix=self._keys.failed)
+        await self._consumer.delete_garbage()
+        return count
 
     async def close(self) -> None:
         """Stop consuming. Waiting and later calls of `get` raise `StoppedError`.

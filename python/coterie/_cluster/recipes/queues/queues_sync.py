@@ -326,8 +326,13 @@ class WorkQueue(Uncopied, Closing):
         ...     print(mails.discard_failures(), mails.failures())
         1 []
         """
+        has_unique_jobs = self._kv.range(self._keys.unique(""), limit=1, keys_only=True)
+        entries = self._kv.range(self._keys.failed) if has_unique_jobs else []
+        self._consumer.release_keys([*map(StoredItem.of, entries)])
         self._kv.delete(prefix=self._keys.traces)
-        return self._kv.delete(prefix=self._keys.failed)
+        count = self._kv.delete(prefix=self._keys.failed)
+        self._consumer.delete_garbage()
+        return count
 
     def close(self) -> None:
         """Stop consuming. Waiting and later calls of `get` raise `StoppedError`.
