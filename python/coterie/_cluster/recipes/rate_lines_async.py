@@ -102,10 +102,10 @@ class Line:
     async def ask(self, request: Callable[[list[Caller]], Awaitable[None]], batch: list[Caller]) -> None:
         """Start a request for some callers. Nobody leads until it has ended."""
 
-        async def run() -> None:
+        async def run(shared: type[Exception]) -> None:
             try:
                 await request(batch)
-            except Exception as error:  # noqa: BLE001 - the callers raise it
+            except shared as error:
                 self.fail(error)
             finally:
                 self._is_asking = False
@@ -113,8 +113,9 @@ class Line:
 
         self._is_asking = True
         # Ask in the background, so that the others get their units even if the first caller is interrupted.
-        if len(batch) == 1 or not try_spawn(run):
-            await run()
+        if len(batch) == 1 or not try_spawn(run, Exception):
+            # Any other error, such as that of a signal handler, is for this caller alone.
+            await run(CoterieError)
 
     def answer(self, outcomes: Iterable[tuple[Caller, RateDecision | Exception | str]]) -> None:
         """Give callers their outcomes, and take them out of the line."""

@@ -103,10 +103,10 @@ class Line:
     def ask(self, request: Callable[[list[Caller]], None], batch: list[Caller]) -> None:
         """Start a request for some callers. Nobody leads until it has ended."""
 
-        def run() -> None:
+        def run(shared: type[Exception]) -> None:
             try:
                 request(batch)
-            except Exception as error:  # noqa: BLE001 - the callers raise it
+            except shared as error:
                 self.fail(error)
             finally:
                 self._is_asking = False
@@ -114,8 +114,9 @@ class Line:
 
         self._is_asking = True
         # Ask in the background, so that the others get their units even if the first caller is interrupted.
-        if len(batch) == 1 or not try_spawn(run):
-            run()
+        if len(batch) == 1 or not try_spawn(run, Exception):
+            # Any other error, such as that of a signal handler, is for this caller alone.
+            run(CoterieError)
 
     def answer(self, outcomes: Iterable[tuple[Caller, RateDecision | Exception | str]]) -> None:
         """Give callers their outcomes, and take them out of the line."""

@@ -13,8 +13,10 @@ import contextlib
 import dataclasses
 import time
 from collections.abc import Iterator
+from functools import partial
 from itertools import accumulate
 from math import inf
+from operator import attrgetter
 
 from coterie._cluster.client.contexts_sync import Context
 from coterie._cluster.client.locks_sync import RecipeLock, why_unanswered
@@ -40,6 +42,8 @@ class WaitingLine(Line):
         self._lock: RecipeLock | None = None
         # How many units may be free, and when there will be more.
         self._room, self._more_at = inf, 0.0
+        # False if the next request only checks for a reset, which needs no write.
+        self._expects_room = True
         # Callers time out only while the line is blocked. Otherwise their units are free, or are being taken.
         self._is_blocked = False
         self._overdue: dict[Caller, None] = {}
@@ -49,13 +53,13 @@ class WaitingLine(Line):
         if first.since > self._round_began or (self._lock is not None and self._lock.lost.is_set()):
             self.release()
             if self._marked_until > time.monotonic() or self.context.kv.get(self.key) is not None:
-                self._queue(first)
+                self._queue()
             else:
                 self._round_began, self._room = time.monotonic(), inf
         elif self._room >= first.cost:
             self.ask(self._take, self._batch(min(self._room, first.rate.n)))
         elif self._lock is None:
-            self._queue(first)
+            self._queue()
         elif first.time_left() == 0:
             first.outcome = f"retry after {max(0.0, self._more_at - time.monotonic()):.3f} seconds"
         else:
@@ -79,7 +83,8 @@ class WaitingLine(Line):
 
     def release(self) -> None:
         """Let the next round of any client begin."""
-        lock, self._lock = self._lock, None
+        with self.guard:
+            lock, self._lock = self._lock, None
         self._round_began = -inf
         if lock is not None:
             # The lock guards nothing, so its loss must not hide a turn that was taken.
@@ -99,8 +104,10 @@ class WaitingLine(Line):
         totals = [*accumulate(caller.cost for caller in batch)]
         # Count from the request and not from its answer, so that the next request arrives when the units are free.
         sent = time.monotonic()
-        decision = decide(self.context, batch[0].key, batch[0].rate, totals[-1], expects_room=True)
-        self._room = decision.remaining
+        decision = decide(
+            self.context, batch[0].key, batch[0].rate, totals[-1], expects_room=self._expects_room
+        )
+        self._room, self._expects_room = decision.remaining, True
         self._more_at = sent + (decision.reset_after if decision or len(batch) > 1 else decision.retry_after)
         if decision:
             left = decision.remaining + totals[-1]
@@ -109,21 +116,31 @@ class WaitingLine(Line):
                 for caller, total in zip(batch, totals, strict=True)
             )
 
-    def _queue(self, first: Caller) -> None:
+    def _queue(self) -> None:
         lock, began = self.context.lock(self.key), time.monotonic()
         # A free lock does not block the line, so nobody times out while it is acquired.
-        if not lock.acquire(timeout=0):
-            with self._blocked():
-                if not lock.acquire(timeout=first.time_left()):
-                    first.outcome = why_unanswered(lock) or _OTHERS
-                    return
+        if lock.acquire(timeout=0):
+            self._lock, self._round_began, self._room = lock, began, inf
+            return
+        with self.guard:
+            began, batch = time.monotonic(), [*self.callers]
+        self.ask(partial(self._wait_for_lock, lock, began), batch)
+
+    def _wait_for_lock(self, lock: RecipeLock, began: float, batch: list[Caller]) -> None:
+        # The place belongs to the whole round. If each caller that gives up lost it, a busy client would never pass.
+        with self._blocked():
+            if not lock.acquire(timeout=max(batch, key=attrgetter("end")).time_left()):
+                self.answer((caller, why_unanswered(lock) or _OTHERS) for caller in batch)
+                return
         self._lock, self._round_began, self._room = lock, began, inf
+        if not self.present:
+            self.release()
 
     def _sleep(self, first: Caller, lock: RecipeLock) -> None:
         now = time.monotonic()
         pause = max(0.0, min(self._more_at, first.end) - now)
         wake_at = now + min(pause, _SLEEP_MAX)
-        self._room = inf
+        self._room, self._expects_room = inf, pause <= _SLEEP_MAX
         with self._blocked():
             if self._marked_until < wake_at + _MARKER_SLACK / 2:
                 ttl = min(pause, _MARKED_MAX) + _MARKER_SLACK

@@ -133,6 +133,82 @@ def test_canceling_the_task_that_asks_costs_the_others_nothing():
     asyncio.run(main())
 
 
+@pytest.mark.parametrize("is_canceled", [False, True])
+def test_a_client_keeps_its_place_when_its_first_waiter_gives_up(is_canceled):
+    marker = "coterie/rate_limits/x/600000//waiting/9"
+
+    async def lined_up(client, count):
+        while len(await client.locks(marker)) != count:
+            await asyncio.sleep(0.001)
+
+    async def main():
+        async with (
+            asyncio.timeout(TIMEOUT),
+            coterie.aio.connect("memory:places") as client,
+            coterie.aio.connect("memory:places") as other,
+        ):
+            limit = client.rate_limit("x", 9, per=600)
+            await client.kv.put(marker, "")
+            async with other.lock(marker):
+                first = asyncio.create_task(limit.acquire(timeout=None if is_canceled else 0.1))
+                second = asyncio.create_task(limit.acquire())
+                await lined_up(client, 2)
+                third = asyncio.create_task(other.rate_limit("x", 9, per=600).acquire())
+                await lined_up(client, 3)
+                if is_canceled:
+                    first.cancel()
+                await asyncio.gather(first, return_exceptions=True)
+            assert [(await each).remaining for each in (second, third)] == [8, 7]
+
+            # A place that nobody needs any more is passed on.
+            async with other.lock(marker):
+                waits = asyncio.gather(limit.acquire(), limit.acquire())
+                await lined_up(client, 2)
+                waits.cancel()
+                await asyncio.gather(waits, return_exceptions=True)
+            await lined_up(client, 0)
+
+    asyncio.run(main())
+
+
+def test_an_error_that_interrupts_one_caller_reaches_no_other():
+    async def main():
+        async def interrupt_first(_cost, answer):
+            decision = await answer
+            if not others:
+                others.append(asyncio.create_task(limit.acquire()))
+                await asyncio.sleep(0)
+                raise InterruptedError  # as a signal handler does in a thread
+            return decision
+
+        async with coterie.aio.connect("memory:") as client:
+            intercept_rate_requests(client, interrupt_first)
+            limit, others = client.rate_limit("x", 3, per=600), []
+            with pytest.raises(InterruptedError):
+                await limit.acquire()
+            assert await others[0]
+
+    asyncio.run(main())
+
+
+@pytest.mark.slow
+def test_a_waiter_checks_for_a_reset_without_writing(tmp_path):
+    with (
+        coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path) as member,
+        coterie.connect(member.url) as client,
+    ):
+        limit = client.rate_limit("x", 1, per=600)
+        limit.acquire()
+        with ThreadPoolExecutor() as threads:
+            threads.submit(limit.acquire, timeout=TIMEOUT)
+            eventually(lambda: "coterie/rate_limits/x/600000//waiting/1" in client.kv)
+            before = client.status().committed
+            time.sleep(2.2)
+            after = client.status().committed
+            limit.reset()
+        assert after == before
+
+
 def test_a_waiter_does_not_time_out_while_its_units_are_being_taken():
     async def answer_late(_cost, answer):
         await asyncio.sleep(0.05)
