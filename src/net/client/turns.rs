@@ -3,7 +3,7 @@
 //! Handing a request to another thread takes two context switches, which cost more than all the client's
 //! other work for that request. So as long as a single thread makes calls back to back, that thread sends the
 //! requests and receives the replies itself, and the client's thread sleeps. The client's thread takes over
-//! again when the calls stop, become very slow, or come from several threads.
+//! again when the calls stop, become slow, or come from several threads.
 
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, Wake, Waker};
@@ -18,13 +18,9 @@ use tokio::task::JoinHandle;
 use super::now;
 use crate::system::locked;
 
-/// The client's thread takes the tasks back when a pause between calls lasts longer than this. No thread serves the
-/// connection during a pause, so this limit must be much shorter than the grace period of a lease.
+/// The client's thread takes the tasks back when a call, or a pause between calls, lasts longer than this. No thread
+/// serves the connection during a pause, so this limit must be much shorter than the grace period of a lease.
 const PAUSE_MAX: Duration = Duration::from_millis(2);
-/// The same for a call, which may wait for a busy disk. The caller serves the connection meanwhile.
-const CALL_MAX: Duration = Duration::from_millis(32);
-/// The longest that a pause after slow calls goes unnoticed. This, too, must be shorter than the grace period.
-const REST_MAX: Duration = Duration::from_millis(10);
 /// After this many back-to-back calls, the calling thread runs the tasks itself.
 const CALLS_MIN: u32 = 8;
 
@@ -48,8 +44,6 @@ struct TurnState {
     calls: u32,
     /// When the last call began or ended.
     changed: Instant,
-    /// How long the last call took.
-    took: Duration,
 }
 
 impl TurnState {
@@ -88,18 +82,16 @@ impl Turns {
     fn rest(&self) {
         loop {
             let mut state = locked(&self.state);
-            let left = state.changed + if state.callers > 0 { CALL_MAX } else { PAUSE_MAX } - now();
-            // No call has begun or ended for too long, so this thread must serve the connection again.
+            let left = state.changed + PAUSE_MAX - now();
+            // No call has begun or ended for `PAUSE_MAX`, so this thread must serve the connection again.
             if left.is_zero() {
                 state.take_back();
             }
             if !state.is_lent {
                 return;
             }
-            // Sleep through a few calls. Waking during each would cost as much as running its tasks here.
-            let pause = left.min((state.took * 4).clamp(PAUSE_MAX, REST_MAX));
             drop(state);
-            std::thread::park_timeout(pause);
+            std::thread::park_timeout(left);
         }
     }
 
@@ -126,13 +118,11 @@ impl Turns {
         runs
     }
 
-    fn leave(&self, is_ready: bool) {
+    fn leave(&self) {
         let time = now();
         let mut state = locked(&self.state);
         state.callers -= 1;
-        state.took = time - state.changed;
-        // A caller without its reply may go on waiting without running the tasks.
-        if state.took > if is_ready { CALL_MAX } else { PAUSE_MAX } {
+        if time - state.changed > PAUSE_MAX {
             state.take_back();
         }
         state.changed = time;
@@ -151,7 +141,7 @@ impl Turns {
             }),
             None => park(until, call),
         };
-        self.leave(is_ready);
+        self.leave();
         is_ready
     }
 }
