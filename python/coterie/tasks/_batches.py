@@ -209,7 +209,8 @@ class Batches:
         if len(ids) < len(batch):  # this store takes only transactions
             self._count = len(ids)
         if self._parent is not None:
-            self._parent.children.update(ids)
+            records = [job.record or self._foreign_records.get(job.id, b"") for job in batch]
+            self._parent.children.update(zip(ids, records, strict=True))
             # A job that has absorbed this one may have ended already, and a rollback deletes the record.
             if self._options.key is None and not self._store.waits_for_commit:
                 self._parent.kept.update(id for job, id in zip(batch, ids, strict=True) if job.record)

@@ -8,6 +8,7 @@ import functools
 import hashlib
 import json
 import logging
+import os
 import threading
 from typing import NamedTuple
 
@@ -102,8 +103,10 @@ class Run:
         self.job = job
         self.is_drained = is_drained
         self._value = value
-        #: The ids of the jobs that the try has enqueued, and of those among them whose results stay for it.
-        self.children: set[str] = set()
+        self.process = os.getpid()
+        #: The ids of the jobs that the try has enqueued, each with the key that records it, if any.
+        self.children: dict[str, bytes] = {}
+        #: Those whose results stay for it.
         self.kept: set[str] = set()
         self._recorded = 0
         _runs[id(job)] = self
@@ -143,6 +146,12 @@ class Run:
             self.store.check_parent(self.name)
         return [None if value is None else value.decode() for value in values]
 
+    def note_canceled(self, child: str) -> None:
+        """Let a later try enqueue a child again that this one has canceled."""
+        if record := self.children.get(child):
+            self.kept.discard(child)
+            self.store.write([("delete", record, False)])
+
     def forget(self, record: bytes) -> None:
         """Undo the latest `record_for` of a call, because a rollback has canceled its job. A later try enqueues it again."""
         self.store.write([("delete", record, False)])
@@ -156,8 +165,9 @@ current = contextvars.ContextVar[Run | None]("coterie.tasks.current_job", defaul
 
 
 def current_run() -> Run | None:
-    """Return the try that the calling code runs for, unless it has ended."""
-    return run if (run := current.get()) is not None and id(run.job) in _runs else None
+    """Return the try that the calling code runs for, unless it has ended. A fork has none, as it counts calls by itself."""
+    run = current.get()
+    return run if run is not None and id(run.job) in _runs and run.process == os.getpid() else None
 
 
 def current_job() -> RunningJob | None:

@@ -136,10 +136,14 @@ class DjangoBackend(BaseTaskBackend):  # type: ignore[misc]
         store = self.store(task.queue_name)
         item = store.keys.new_item(to_json(job), -job["priority"], delay, b"")
         parent = current_run()
-        record = parent.record_for([store.name, job["task"], job["args"], job["kwargs"]]) if parent else b""
+        call = [store.name, job["task"], job["args"], job["kwargs"]]
+        record = parent.record_for(json.loads(to_json(call))) if parent else b""
         [earlier] = parent.recall([record]) if parent and record else [None]
         result = store.result(task, earlier or item.name.decode(), job, TaskResultStatus.READY, [])
         if earlier is not None:
+            # That try may have died in its transaction, and left the job held.
+            same = item._replace(key=store.keys.items + earlier.encode())
+            holds.after_commit(functools.partial(store.rewrite_new, same))
             return result
 
         def add() -> None:

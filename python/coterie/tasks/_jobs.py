@@ -123,7 +123,9 @@ class Job(JobReference, Generic[R]):
         done so, which usually takes less than a second, its status is still "running". Under `Tasks.drain` and in a
         simulated test, its function runs to its end. Workers of 0.10.0 cannot stop a job, so the call returns False.
         """
-        return self._store.cancel(self.id, running)
+        if (is_canceled := self._store.cancel(self.id, running)) and (run := current_run()) is not None:
+            run.note_canceled(self.id)
+        return is_canceled
 
     async def acancel(self, *, running: bool = False) -> bool:
         """Do as `cancel` does, without blocking the event loop."""

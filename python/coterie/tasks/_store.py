@@ -30,6 +30,7 @@ from urllib.parse import quote
 from coterie import _coterie
 from coterie._base import simulated
 from coterie._base.former import keep_pickled_paths
+from coterie._cluster.client.connections import origin_of
 from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.client.cores import Compare, Step, TransactionReply
 from coterie._cluster.client.holds import checked_ttl
@@ -273,6 +274,14 @@ class JobStore:
             return worker_client[0]
         check_address(self._first_address, None)
         return connect_following()
+
+    def has_same_queue(self, other: JobStore) -> bool:
+        """Return whether two stores have the same name, and the same client or address."""
+        if other is self or other.home != self.home or self.forward or other.forward:
+            return other is self
+        cores = context_of(self.client).core, context_of(other.client).core
+        one, another = map(origin_of, cores)
+        return cores[0] is cores[1] or (one is not None and another is not None and one.url == another.url)
 
     def use_address(self, url: str) -> None:
         """Connect to an address at the first use."""

@@ -57,7 +57,7 @@ class JobReference:
 
 def is_in_queue(job: JobReference, store: JobStore) -> bool:
     """Return whether a job belongs to the queue of a store."""
-    return job._store.home == store.home  # noqa: SLF001 - a class of this module
+    return job._store.has_same_queue(store)  # noqa: SLF001 - a class of this module
 
 
 def encode_job(

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import functools
 import logging
+import multiprocessing
 import pickle
 import threading
 import time
@@ -429,6 +430,57 @@ def test_a_retry_recognizes_equal_dicts_and_sets(tasks, same):
     parent.enqueue()
     tasks.drain()
     assert children[0] == children[1]
+
+
+def test_a_child_that_a_try_has_canceled_is_enqueued_again(tasks, same):
+    timers = []
+
+    @tasks.task(tries=2)
+    def parent():
+        timers.extend([same.enqueue(1), same.enqueue(1)])
+        if len(timers) == 2:
+            timers[0].cancel()
+            raise OSError
+
+    parent.enqueue()
+    tasks.drain()
+    assert ([job.status() for job in timers], timers[1]) == (["canceled", "done", "done", "done"], timers[3])
+
+
+@pytest.mark.unix("fork")
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
+def test_the_forks_of_a_job_are_not_taken_for_its_retries(tmp_path):
+    with (
+        coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path) as member,
+        coterie.connect(member.url) as client,
+    ):
+        tasks = Tasks("shop", client)
+        ping = tasks.task(abs)
+
+        @tasks.task
+        def parent():
+            for _ in range(2):
+                helper = multiprocessing.get_context("fork").Process(target=ping.enqueue, args=[1])
+                helper.start()
+                helper.join()
+
+        parent.enqueue()
+        tasks.drain()
+        assert len(tasks.jobs(task=ping)) == 2
+
+
+def test_a_queue_of_the_same_name_in_another_store_is_another_queue(same):
+    with coterie.connect("memory:") as client, pytest.raises(coterie.ConfigError, match="one Tasks object"):
+        same.enqueue(Tasks("shop", client).task(abs).enqueue(1))
+
+
+def test_a_retry_leaves_a_plain_item_that_begins_like_a_job_as_it_is(client):
+    queue = client.queue("plain", tries=1)
+    queue.put(value := b'{"task": "a", "rules": {"expires": 1}, "args": []}')
+    queue.get().give_back()
+    queue.retry_failures()
+    with queue.get(timeout=0) as item:
+        assert item.value == value
 
 
 def test_the_results_of_children_stay_until_the_function_returns(tasks, same):

@@ -373,10 +373,10 @@ def test_a_retry_repeats_a_task_of_django_only_after_a_rollback():
     @own.task(tries=4)
     def order():
         with rolled_back() if current_job().try_number == 1 else contextlib.nullcontext():
-            ids.append(send_mail.enqueue("thanks").id)
+            ids.append(send_mail.enqueue({200: 17, "total": 19}).id)
         raise OSError
 
     order.enqueue()
     own.drain()
     default_task_backend.drain()
-    assert (calls, ids[0] != ids[1], len(set(ids[1:]))) == (["thanks"], True, 1)
+    assert (calls, ids[0] != ids[1], len(set(ids[1:]))) == ([{"200": 17, "total": 19}], True, 1)

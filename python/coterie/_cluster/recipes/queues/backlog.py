@@ -383,11 +383,13 @@ class Layout:
     def revived(self, failure: StoredItem) -> StoredItem:
         """Return a failed item with its tries reset. A job keeps its name, by which others depend on it."""
         value = failure.value
-        if rules := rules_of(value):
+        # The value of a plain item is the user's, and may begin as a job does.
+        is_job = bool(task_of(value)) and b', "kwargs": {' in value
+        if rules := rules_of(value) if is_job else {}:
             kept = {name: rule for name, rule in rules.items() if name not in ("expires", "held", "writes")}
             value = with_rules(value, kept | ({"returned": "unchecked"} if "returned" in rules else {}))
-        prefix = self.prefix_for(value)
-        key = prefix + failure.name if task_of(value) else _new_key(prefix + failure.name[:-32])
+        prefix = self.prefix_for(value) if is_job else self.items
+        key = prefix + failure.name if is_job else _new_key(prefix + failure.name[:-32])
         tries = failure.tries if "returned" in rules else 0
         return failure._replace(key=key, tries=tries, consumer="", due=0.0, value=value)
 
