@@ -149,6 +149,7 @@ impl ClientInner {
     /// Requests a new lease, which is reserved for `name`.
     fn grant(self: &Arc<Self>, name: Bytes, kind: LeaseKind, deadline: Instant, done: impl OnDone<LeaseId>) {
         let home = self.settings.grace.map_or(0, |_| self.transport.home());
+        self.transport.expect_events();
         let command = StoreCommand::Grant { lease: self.new_lease_id(), ttl: kind.ttl, home };
         self.record_expiry(kind.ttl);
         let asked = self.now();

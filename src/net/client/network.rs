@@ -224,6 +224,10 @@ impl Transport for ClientNetwork {
         self.turns.wait(&self.runtime, until, call)
     }
 
+    fn expect_events(&self) {
+        self.turns.expect_events();
+    }
+
     fn close(&self) {
         if !self.is_inherited() {
             locked(&self.shared.inbox).closed = true;

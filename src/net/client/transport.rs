@@ -114,6 +114,9 @@ pub trait Transport: Send + Sync {
         turns::park(until, call)
     }
 
+    /// Notes that the client has a watch or a lease, whose answers must be read promptly also between calls.
+    fn expect_events(&self) {}
+
     /// Closes the transport, without blocking. Every pending request, and every request submitted later,
     /// still has its callback called.
     fn close(&self);

@@ -3,7 +3,8 @@
 //! Handing a request to another thread takes two context switches, which cost more than all the client's
 //! other work for that request. So as long as a single thread makes calls back to back, that thread sends the
 //! requests and receives the replies itself, and the client's thread sleeps. The client's thread takes over
-//! again when the calls stop, become slow, or come from several threads.
+//! again when the calls stop, become slow, or come from several threads. A client that has never had a watch or a
+//! lease awaits nothing between its calls, and so allows slower ones.
 
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, Wake, Waker};
@@ -18,9 +19,13 @@ use tokio::task::JoinHandle;
 use super::now;
 use crate::system::locked;
 
-/// The client's thread takes the tasks back when a call, or a pause between calls, lasts longer than this. No thread
-/// serves the connection during a pause, so this limit must be much shorter than the grace period of a lease.
+/// The client's thread takes the tasks back when a pause between calls lasts longer than this. No thread serves the
+/// connection during a pause, so this limit must be much shorter than the grace period of a lease.
 const PAUSE_MAX: Duration = Duration::from_millis(2);
+/// The same for a call of a client that expects no events, which may wait for a busy disk. The caller serves the connection meanwhile.
+const CALL_MAX: Duration = Duration::from_millis(32);
+/// The longest that a pause after slow calls of such a client goes unnoticed.
+const REST_MAX: Duration = Duration::from_millis(10);
 /// After this many back-to-back calls, the calling thread runs the tasks itself.
 const CALLS_MIN: u32 = 8;
 
@@ -44,9 +49,17 @@ struct TurnState {
     calls: u32,
     /// When the last call began or ended.
     changed: Instant,
+    /// How long the last call took.
+    took: Duration,
+    /// Whether the client has had a watch or a lease.
+    expects_events: bool,
 }
 
 impl TurnState {
+    const fn call_max(&self) -> Duration {
+        if self.expects_events { PAUSE_MAX } else { CALL_MAX }
+    }
+
     /// Hands the tasks back to the client's thread.
     fn take_back(&mut self) {
         self.calls = 0;
@@ -78,20 +91,30 @@ impl Turns {
         }
     }
 
+    /// Notes that answers may from now on arrive between calls.
+    pub(super) fn expect_events(&self) {
+        let mut state = locked(&self.state);
+        if !std::mem::replace(&mut state.expects_events, true) {
+            state.take_back();
+        }
+    }
+
     /// Sleeps until the tasks need this thread again.
     fn rest(&self) {
         loop {
             let mut state = locked(&self.state);
-            let left = state.changed + PAUSE_MAX - now();
-            // No call has begun or ended for `PAUSE_MAX`, so this thread must serve the connection again.
+            let left = state.changed + if state.callers > 0 { state.call_max() } else { PAUSE_MAX } - now();
+            // No call has begun or ended for too long, so this thread must serve the connection again.
             if left.is_zero() {
                 state.take_back();
             }
             if !state.is_lent {
                 return;
             }
+            // Sleep through a few calls. Waking during each would cost as much as running its tasks here.
+            let pause = left.min((state.took * 4).clamp(PAUSE_MAX, REST_MAX));
             drop(state);
-            std::thread::park_timeout(left);
+            std::thread::park_timeout(pause);
         }
     }
 
@@ -118,11 +141,13 @@ impl Turns {
         runs
     }
 
-    fn leave(&self) {
+    fn leave(&self, is_ready: bool) {
         let time = now();
         let mut state = locked(&self.state);
         state.callers -= 1;
-        if time - state.changed > PAUSE_MAX {
+        state.took = time - state.changed;
+        // A caller without its reply may go on waiting without running the tasks.
+        if state.took > if is_ready { state.call_max() } else { PAUSE_MAX } {
             state.take_back();
         }
         state.changed = time;
@@ -141,7 +166,7 @@ impl Turns {
             }),
             None => park(until, call),
         };
-        self.leave();
+        self.leave(is_ready);
         is_ready
     }
 }

@@ -252,6 +252,7 @@ impl Watcher {
         let deadline = Instant::from_nanos(
             (self.inner.now() + POLL).as_nanos().next_multiple_of(GRID.as_nanos() as u64),
         );
+        self.inner.transport.expect_events();
         self.inner.query(&StoreQuery::Watch(watch), consistency, deadline, move |answer| {
             let Some(this) = this.upgrade() else { return };
             if let Some(wait) = this.answered(wait, answer) {

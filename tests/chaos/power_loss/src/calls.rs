@@ -215,7 +215,10 @@ macro_rules! calls {
 }
 
 calls! {
-    fn [open open64] (path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
+    fn [open open64] (path: *const c_char, flags: c_int, mut more: ...) -> c_int {
+        let has_mode = flags & libc::O_CREAT != 0 || flags & libc::O_TMPFILE == libc::O_TMPFILE;
+        // SAFETY: with these flags, the caller passes a mode.
+        let mode = if has_mode { unsafe { more.next_arg() } } else { 0 };
         open_at(libc::AT_FDCWD, path, flags, mode)
     }
 
