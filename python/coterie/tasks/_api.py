@@ -26,6 +26,7 @@ from coterie._cluster.recipes.queues.survey import TaskCounts
 from coterie._serialization.settings.named import parse_selection
 from coterie.exceptions import ConfigError
 from coterie.tasks import _framework as framework
+from coterie.tasks._batches import transaction_holds
 from coterie.tasks._cells import may_replace_task, note_task, with_hook
 from coterie.tasks._counts import count_tasks
 from coterie.tasks._draining import Drain
@@ -431,7 +432,7 @@ class Tasks(HasStore):
         await Drain([self._store]).run_in_loop()
 
     def _release_held_jobs(self) -> None:
-        if self._store.waits_for_commit and (holds := framework.transaction_holds()):
+        if self._store.waits_for_commit and (holds := transaction_holds()):
             holds.release_all()
 
     def __repr__(self) -> str:

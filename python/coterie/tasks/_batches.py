@@ -182,7 +182,7 @@ class Batches:
             yield batch
 
     def _enqueue(self, jobs: list[NewJob]) -> list[str]:
-        if not (self._store.waits_for_commit and (holds := framework.transaction_holds())):
+        if not (self._store.waits_for_commit and (holds := transaction_holds())):
             return self._store.enqueue(jobs)
         ids: list[str] = holds.enqueue(self._store, jobs, self._forget)
         return ids
@@ -214,3 +214,12 @@ class Batches:
             # A job that has absorbed this one may have ended already, and a rollback deletes the record.
             if self._options.key is None and not self._store.waits_for_commit:
                 self._parent.kept.update(id for job, id in zip(batch, ids, strict=True) if job.record)
+
+
+def transaction_holds() -> Any:
+    """Return the module that ties jobs to Django's transactions; None if this process has not used a database."""
+    if not framework.uses_databases():
+        return None
+    from coterie.tasks import _django_holds
+
+    return _django_holds

@@ -50,16 +50,7 @@ def prepare_context() -> None:
 
 def concurrent_coroutine_hooks() -> list[Callable[[], object]]:
     """Return the hooks for a coroutine that shares its event loop with other jobs."""
-    return [_use_own_database_thread] if _uses_databases() else []
-
-
-def transaction_holds() -> Any:
-    """Return the module that ties jobs to transactions; None if this process has not used a database."""
-    if not _uses_databases():
-        return None
-    from coterie.tasks import _django_holds
-
-    return _django_holds
+    return [_use_own_database_thread] if uses_databases() else []
 
 
 # In tests
@@ -94,7 +85,7 @@ def to_async(function: Callable[[], Any]) -> Callable[[], Coroutine[Any, Any, An
     return wrapper
 
 
-def _uses_databases() -> bool:
+def uses_databases() -> bool:
     """Return whether this process has imported Django's database layer, and has settings for it."""
     has_layer = hasattr(sys.modules.get("django.db"), "connections")
     return has_layer and bool(sys.modules["django.conf"].settings.configured)
@@ -102,7 +93,7 @@ def _uses_databases() -> bool:
 
 def _close_connections(should_close: Callable[[Any], bool], run: LoopRunner | None = None) -> None:
     """Close this thread's connections that are broken or old, and those that `should_close`."""
-    if not _uses_databases():
+    if not uses_databases():
         return
     for database in sys.modules["django.db"].connections.all(initialized_only=True):
         try:

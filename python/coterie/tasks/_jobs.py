@@ -15,6 +15,7 @@ from coterie.tasks import (
     _requests_sync as requests,
     _steering as steering,
 )
+from coterie.tasks._batches import transaction_holds
 from coterie.tasks._current import Run, current_run
 from coterie.tasks._records import JobInfo, info_of
 from coterie.tasks._running import Fail
@@ -96,7 +97,7 @@ class Job(JobReference, Generic[R]):
 
     def _release(self) -> None:
         """End the holds of this thread's transaction, or it would wait for itself. The job may need the others."""
-        if (holds := framework.transaction_holds()) and holds.is_held(self.id):
+        if (holds := transaction_holds()) and holds.is_held(self.id):
             holds.release_all()
 
     def _endangered_run(self) -> Run | None:
