@@ -229,8 +229,13 @@ impl Store {
     pub(super) fn new_scheduler(&self, queue: &[u8]) -> WorkScheduler {
         let mut scheduler = WorkScheduler::default();
         // The index serves all callers, so it includes every key. Each caller's rights cover the whole queue.
-        for slot in PREFIXES.iter().flat_map(|(prefix, _)| self.history.under([queue, prefix].concat())) {
-            scheduler.update(&slot.key[queue.len()..], queue_key(slot));
+        for (prefix, _) in PREFIXES {
+            // In the order of their creation, items go to the ends of the index's trees, which stay in the cache.
+            let mut slots: Vec<_> = self.history.under([queue, prefix].concat()).collect();
+            slots.sort_by_cached_key(|slot| slot.latest.origin().create_revision);
+            for slot in slots {
+                scheduler.update(&slot.key[queue.len()..], queue_key(slot));
+            }
         }
         scheduler
     }
