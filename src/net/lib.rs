@@ -86,6 +86,7 @@
 #![deny(unsafe_code)]
 
 pub mod client;
+mod crypto;
 pub mod descriptors;
 pub mod node;
 mod pem;

@@ -25,7 +25,7 @@ MISTAKES = {
     "libpq": lambda: coterie.connect(f"host=a password={PASSWORD}"),
     "query": lambda: coterie.connect(f"coterie://127.0.0.1:1?password={PASSWORD}"),
     "local": lambda: coterie.connect(f"local://me:{PASSWORD}@a"),
-    "tasks": lambda: Tasks("shop", URL),
+    "tasks": lambda: Tasks("shop", URL).client,
     "metrics": lambda: metrics.serve(URL, []),
     "listen": lambda: coterie.Member("a", data_dir="data", listen=URL),
     "peers": lambda: coterie.Member("a", data_dir="data", peers={"a": "127.0.0.1:0", "b": URL}),

@@ -70,7 +70,7 @@ impl CertificateFiles {
             .collect::<Result<Vec<_>, _>>()
             .map_err(|error| wrong(&self.certificate, error))?;
         let key = PrivateKeyDer::from_pem_slice(&contents.key).map_err(|error| wrong(&self.key, error))?;
-        let mut config = ServerConfig::builder_with_provider(crate::rpc::crypto_provider())
+        let mut config = ServerConfig::builder_with_provider(crate::crypto::provider())
             .with_safe_default_protocol_versions()
             .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
             .map_err(|error| self.explain(&error))?;
@@ -251,7 +251,7 @@ fn client_config(settings: &ProxySettings) -> io::Result<Arc<ClientConfig>> {
         let path = authorities.first().map_or(Path::new("the system"), PathBuf::as_path);
         return Err(wrong(path, "contains no certificate of an authority"));
     }
-    let mut config = ClientConfig::builder_with_provider(crate::rpc::crypto_provider())
+    let mut config = ClientConfig::builder_with_provider(crate::crypto::provider())
         .with_safe_default_protocol_versions()
         .map_err(io::Error::other)?
         .with_root_certificates(roots)

@@ -97,7 +97,7 @@ impl Authority {
     fn verify_issued(&self, certificate: &CertificateDer<'_>) -> Result<(), Box<dyn std::error::Error>> {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(self.certificate.as_bytes())?)?;
-        let provider = super::crypto_provider();
+        let provider = crate::crypto::provider();
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build()?;
         Ok(verifier.verify_client_cert(certificate, &[], UnixTime::now()).map(drop)?)
     }

@@ -54,7 +54,6 @@ pub use secret::{Secret, random_bytes};
 pub use secret_tls::SecretTls;
 pub(crate) use stream::UntilEnd;
 pub use stream::{FrameReader, NetworkStream, Receiving, Sending, StreamEnd, prepare};
-pub(crate) use tls::crypto_provider;
 pub use tls::{Pem, Tls};
 
 pub use crate::descriptors::{MarkedDescriptor, OwnedSocket, forks};

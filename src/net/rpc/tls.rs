@@ -158,7 +158,7 @@ impl Tls {
         })?;
         let roots = Arc::new(authority.roots(&texts[2])?);
         let lists = authority.revocation_lists(&texts[2], &roots)?;
-        let provider = crypto_provider();
+        let provider = crate::crypto::provider();
         let bad_list = |_| authority.error(UNUSABLE_LIST);
         // If an authority has no revocation list, none of its certificates counts as revoked.
         let of_servers =
@@ -222,7 +222,7 @@ impl Tls {
 pub(super) fn builder<S: ConfigSide>(
     with_provider: fn(Arc<CryptoProvider>) -> ConfigBuilder<S, WantsVersions>,
 ) -> ConfigBuilder<S, WantsVerifier> {
-    let builder = with_provider(crypto_provider());
+    let builder = with_provider(crate::crypto::provider());
     builder.with_protocol_versions(&[&rustls::version::TLS13]).expect("ring supports TLS 1.3")
 }
 
@@ -396,13 +396,4 @@ impl std::fmt::Debug for Pem {
             Self::Bytes(bytes) => write!(f, "{} bytes", bytes.len()),
         }
     }
-}
-
-/// Returns the cryptography of all TLS connections.
-#[expect(
-    deprecated,
-    reason = "ring lacks post-quantum key exchange, but rustls's other provider is a large build of C"
-)]
-pub(crate) fn crypto_provider() -> Arc<rustls::crypto::CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
 }

@@ -20,6 +20,7 @@ from coterie.tasks._running import Outcome
 from coterie.tasks._schedules import Scheduler
 from coterie.tasks._settling import Settler
 from support.cluster.choosers import any_chooser_fixture  # noqa: F401 - a fixture
+from support.programs import read_program
 from support.tasks.graphs import Graphs, check_random_graph, ends_of, keys_left
 from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
 from support.waiting import TIMEOUT, eventually
@@ -588,30 +589,7 @@ def test_no_fault_leaves_a_dependent_waiting(action, caplog):
 @pytest.mark.ci
 @pytest.mark.parametrize("options", [["--concurrency=2"], ["--concurrency=50", "--processes=1"]])
 def test_real_workers_run_a_graph_whose_parent_is_killed(shop, options):
-    shop.write("""
-        @tasks.task(tries=1)
-        async def part(number):
-            note(number)
-            return number
-
-        @tasks.task
-        def total(parts):
-            return count.enqueue(20, sum(parts))
-
-        @tasks.task
-        def count(left, value):
-            return count.enqueue(left - 1, value + 1) if left else value
-
-        @tasks.task
-        def report():
-            parts = part.enqueue_many(zip(range(200)))
-            while any(job.status() != "done" for job in parts):
-                time.sleep(0.05)
-            if not os.path.exists("killed"):
-                open("killed", "w").close()
-                os._exit(1)
-            return total.enqueue(parts)
-    """)
+    shop.write_module(read_program(__file__, "shop_with_a_killed_report.py"))
     job = shop.enqueue("report")
     shop.start(*options)
     assert job.result(TIMEOUT) == sum(range(200)) + 20
