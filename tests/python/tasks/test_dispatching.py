@@ -9,6 +9,7 @@ import pytest
 
 import coterie
 from coterie.tasks import Tasks
+from coterie.tasks._dispatching import Dispatcher
 from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
 from support.waiting import TIMEOUT, eventually
 
@@ -45,9 +46,15 @@ def test_a_job_is_taken_only_for_a_free_slot_and_runs_on_the_main_thread_of_its_
 def test_results_that_arrive_during_a_write_share_the_next_one(tmp_path, caplog, monkeypatch):
     def hold_up_the_write(record):
         if "is done" in record.msg:
-            eventually(lambda: len([*tmp_path.iterdir()]) == 6)
+            eventually(lambda: len(ended) >= 3)  # the next jobs are taken by this write
         return True
 
+    def note_end(dispatcher, process, endings):
+        end_later(dispatcher, process, endings)
+        ended.extend(endings)
+
+    ended, end_later = [], Dispatcher._end_later
+    monkeypatch.setattr(Dispatcher, "_end_later", note_end)
     caplog.set_level(logging.INFO, "coterie.tasks")
     monkeypatch.setattr(logging.getLogger("coterie.tasks"), "filters", [hold_up_the_write])
     with coterie.connect("memory:", timeout=30) as client:
