@@ -43,7 +43,8 @@ class OutageGuard:
         try:
             return await decide(self._context, key, rate, cost, patience=_LATE + _PING_TIMEOUT)
         except (UnavailableError, UnknownOutcomeError):
-            self._is_down, self._trying_until = True, time.monotonic() + _LATE
+            self._trying_until = time.monotonic() + _LATE
+            self._is_down = True
             raise
 
     async def call(self, request: Callable[[*_Ts], Awaitable[_T]], *arguments: *_Ts) -> _T:
@@ -72,7 +73,8 @@ class OutageGuard:
             with ended:
                 await ended.wait_for(lambda: bool(outcomes), _LATE)
             if not outcomes and (self._is_down or not await self._answers_ping()) and not outcomes:
-                self._is_down, self._trying_until = True, began + self._context.timeout
+                self._trying_until = began + self._context.timeout
+                self._is_down = True
                 raise UnknownOutcomeError(f"{self._trouble()}; the request may still take effect")
         if isinstance(outcomes[0], Exception):
             raise outcomes[0]

@@ -44,7 +44,8 @@ class OutageGuard:
         try:
             return decide(self._context, key, rate, cost, patience=_LATE + _PING_TIMEOUT)
         except (UnavailableError, UnknownOutcomeError):
-            self._is_down, self._trying_until = True, time.monotonic() + _LATE
+            self._trying_until = time.monotonic() + _LATE
+            self._is_down = True
             raise
 
     def call(self, request: Callable[[*_Ts], _T], *arguments: *_Ts) -> _T:
@@ -73,7 +74,8 @@ class OutageGuard:
             with ended:
                 ended.wait_for(lambda: bool(outcomes), _LATE)
             if not outcomes and (self._is_down or not self._answers_ping()) and not outcomes:
-                self._is_down, self._trying_until = True, began + self._context.timeout
+                self._trying_until = began + self._context.timeout
+                self._is_down = True
                 raise UnknownOutcomeError(f"{self._trouble()}; the request may still take effect")
         if isinstance(outcomes[0], Exception):
             raise outcomes[0]

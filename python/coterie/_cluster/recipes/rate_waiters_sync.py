@@ -41,7 +41,8 @@ class WaitingLine(Line):
         self._marked_until = self._round_began = -inf
         self._lock: RecipeLock | None = None
         # How many units may be free, and when there will be more.
-        self._room, self._more_at = inf, 0.0
+        self._room = inf
+        self._more_at = 0.0
         # False if the next request only checks for a reset, which needs no write.
         self._expects_room = True
         # Callers time out only while the line is blocked. Otherwise their units are free, or are being taken.
@@ -55,7 +56,8 @@ class WaitingLine(Line):
             if self._marked_until > time.monotonic() or self.context.kv.get(self.key) is not None:
                 self._queue()
             else:
-                self._round_began, self._room = time.monotonic(), inf
+                self._round_began = time.monotonic()
+                self._room = inf
         elif self._room >= first.cost:
             self.ask(self._take, self._batch(min(self._room, first.rate.n)))
         elif self._lock is None:
@@ -107,7 +109,8 @@ class WaitingLine(Line):
         decision = decide(
             self.context, batch[0].key, batch[0].rate, totals[-1], expects_room=self._expects_room
         )
-        self._room, self._expects_room = decision.remaining, True
+        self._room = decision.remaining
+        self._expects_room = True
         self._more_at = sent + (decision.reset_after if decision or len(batch) > 1 else decision.retry_after)
         if decision:
             left = decision.remaining + totals[-1]
@@ -120,7 +123,9 @@ class WaitingLine(Line):
         lock, began = self.context.lock(self.key), time.monotonic()
         # A free lock does not block the line, so nobody times out while it is acquired.
         if lock.acquire(timeout=0):
-            self._lock, self._round_began, self._room = lock, began, inf
+            self._lock = lock
+            self._round_began = began
+            self._room = inf
             return
         with self.guard:
             began, batch = time.monotonic(), [*self.callers]
@@ -132,7 +137,9 @@ class WaitingLine(Line):
             if not lock.acquire(timeout=max(batch, key=attrgetter("end")).time_left()):
                 self.answer((caller, why_unanswered(lock) or _OTHERS) for caller in batch)
                 return
-        self._lock, self._round_began, self._room = lock, began, inf
+        self._lock = lock
+        self._round_began = began
+        self._room = inf
         if not self.present:
             self.release()
 
@@ -140,7 +147,8 @@ class WaitingLine(Line):
         now = time.monotonic()
         pause = max(0.0, min(self._more_at, first.end) - now)
         wake_at = now + min(pause, _SLEEP_MAX)
-        self._room, self._expects_room = inf, pause <= _SLEEP_MAX
+        self._room = inf
+        self._expects_room = pause <= _SLEEP_MAX
         with self._blocked():
             if self._marked_until < wake_at + _MARKER_SLACK / 2:
                 ttl = min(pause, _MARKED_MAX) + _MARKER_SLACK
