@@ -49,6 +49,13 @@ def client(cluster: coterie.Cluster) -> Iterator[coterie.client.Client]:
         yield client
 
 
+@pytest.fixture
+def short_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Count each block as short, however busy the machine is."""
+    for kind in "sync", "async":
+        monkeypatch.setattr(f"coterie._cluster.recipes.transactions.intents_{kind}._EARLY_MAX", 60)
+
+
 def move(client: Any, one: Any, other: Any, amount: int = 1, *, fails: bool = False) -> None:
     with coterie.transaction(client, one, other):
         one.execute("UPDATE accounts SET amount = amount - %s", (amount,))
@@ -133,6 +140,7 @@ def test_a_blocking_connection_is_refused_in_asyncio_and_vice_versa(
     asyncio.run(main())
 
 
+@pytest.mark.usefixtures("short_blocks")
 def test_a_transaction_is_two_writes_of_the_cluster(
     client: coterie.client.Client, databases: tuple[Postgres, Postgres], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -151,6 +159,7 @@ def test_a_transaction_is_two_writes_of_the_cluster(
     assert len(after) <= len(before) + 2
 
 
+@pytest.mark.usefixtures("short_blocks")
 def test_old_decisions_get_a_write_of_their_own_only_when_transactions_pause(
     client: coterie.client.Client, databases: tuple[Postgres, Postgres], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -329,6 +338,71 @@ def recover_all(client: coterie.client.Client, databases: tuple[Postgres, Postgr
 def before_prepare(connection: Any, action: Callable[[], object]) -> None:
     prepare = connection.tpc_prepare
     connection.tpc_prepare = lambda: (action(), prepare())[1]
+
+
+def intent_of(transaction: Any) -> str:
+    return f"coterie/transaction/{transaction.name}/intent"
+
+
+@pytest.mark.usefixtures("short_blocks")
+def test_after_a_short_transaction_the_next_intent_is_stored_while_the_block_runs(
+    cluster: coterie.Cluster, client: coterie.client.Client, databases: tuple[Postgres, Postgres]
+) -> None:
+    async def main() -> None:
+        async with opened(cluster, databases) as (awaited, one, other):
+            await move_in_a_task(awaited, one, other)
+            async with coterie.aio.transaction(awaited, one, other) as transaction:
+                await asyncio.to_thread(eventually, lambda: intent_of(transaction) in client.kv)
+
+    asyncio.run(main())
+    with databases[0].connect() as one, databases[1].connect() as other:
+        with coterie.transaction(client, one, other) as transaction:
+            assert intent_of(transaction) not in client.kv
+        with coterie.transaction(client, one, other) as transaction:
+            eventually(lambda: intent_of(transaction) in client.kv)
+
+
+@pytest.mark.usefixtures("short_blocks")
+def test_nothing_is_prepared_while_an_early_intent_is_unconfirmed(
+    databases: tuple[Postgres, Postgres],
+) -> None:
+    with coterie.Cluster(1, processes=True) as cluster, cluster.connect(timeout=20) as client:
+        with databases[0].connect() as one, databases[1].connect() as other:
+            move(client, one, other)
+            before_prepare(one, lambda: pytest.fail("prepared without an intent"))
+            cluster.pause(0)
+            with (
+                pytest.raises(coterie.UnavailableError),
+                coterie.transaction(client, one, other, timeout=0.3),
+            ):
+                one.execute("UPDATE accounts SET amount = 0")
+        cluster.resume(0)
+    assert [(database.amount(), database.prepared()) for database in databases] == [(99, 0), (101, 0)]
+
+
+@pytest.mark.usefixtures("short_blocks")
+@pytest.mark.parametrize("fails", [False, True])
+def test_an_early_intent_is_withdrawn_from_a_long_or_failed_block_and_stored_again_to_prepare(
+    client: coterie.client.Client,
+    databases: tuple[Postgres, Postgres],
+    monkeypatch: pytest.MonkeyPatch,
+    fails: bool,
+) -> None:
+    def wait_for_withdrawal() -> None:
+        with client.watch(intent_of(transaction), start_revision=start) as watch:
+            assert [next(watch).kind, next(watch).kind] == ["put", "delete"]
+
+    has_intent = []
+    with databases[0].connect() as one, databases[1].connect() as other:
+        move(client, one, other)
+        start = client.status().revision
+        monkeypatch.setattr("coterie._cluster.recipes.transactions.intents_sync._EARLY_MAX", 0.01)
+        before_prepare(one, lambda: has_intent.append(intent_of(transaction) in client.kv))
+        with contextlib.suppress(ZeroDivisionError), coterie.transaction(client, one, other) as transaction:
+            _ = 1 / (not fails)
+            wait_for_withdrawal()
+    wait_for_withdrawal()
+    assert has_intent == ([] if fails else [True])
 
 
 def test_a_cluster_that_falls_silent_in_the_block_leaves_nothing_prepared(

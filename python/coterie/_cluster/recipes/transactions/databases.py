@@ -5,6 +5,8 @@ begin each part ── the program's statements ── store the intent ── p
                           roll back <── if the process dies before the decision          from here on: commit
 ```
 
+After a short transaction, the client's next one stores its intent while the statements run: see `intents_async`.
+
 A prepared part (one database's share of a transaction) survives the death of this process and of its database, and
 holds its locks until somebody ends it. `recover` asks the cluster for the decision, and rolls the part back if there is
 an intent but no decision. A store without the intent is an older copy, which would lack the decision as well.
@@ -25,6 +27,7 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from queue import SimpleQueue
 from typing import Literal, NamedTuple
 
@@ -114,6 +117,12 @@ class Grace:
 class Tasks:
     """Makes calls at the same time, in tasks."""
 
+    def start(self, call: Callable[[], Awaitable[None]]) -> bool:
+        """Begin a call for which nobody waits, and return whether that was possible."""
+        from coterie._cluster.client.tasks import try_spawn  # it imports asyncio
+
+        return try_spawn(call)
+
     async def together(
         self, calls: Sequence[Callable[[], Awaitable[object]]], grace: Grace
     ) -> list[BaseException | None]:
@@ -160,14 +169,18 @@ class Threads:
     ) -> list[BaseException | None]:
         """Make the calls, the first one in this thread, and return each call's exception or None."""
         # The helpers begin first, so that they work while this thread makes its own call.
-        results = [self._start(call) for call in calls[1:]]
+        results = [self._submit(call) or partial(_raised, call) for call in calls[1:]]
         failures = [_raised(calls[0]), *(result() for result in results)]
         if grace is not None:
             grace.notice(*failures)
         return failures
 
-    def _start(self, call: Callable[[], object]) -> Callable[[], BaseException | None]:
-        """Begin a call, and return the function that waits for its end."""
+    def start(self, call: Callable[[], None]) -> bool:
+        """Begin a call for which nobody waits, and return whether that was possible."""
+        return self._submit(call) is not None
+
+    def _submit(self, call: Callable[[], object]) -> Callable[[], BaseException | None] | None:
+        """Begin a call, and return the function that waits for its end; None if no thread can start."""
         try:
             inbox = self._idle.pop()
         except IndexError:
@@ -178,7 +191,7 @@ class Threads:
             try:
                 helper.start()
             except RuntimeError:  # the program is exiting, or has too many threads
-                return lambda: _raised(call)
+                return None
         reply = SimpleQueue[BaseException | None]()
         inbox.put((call, reply))
         return reply.get

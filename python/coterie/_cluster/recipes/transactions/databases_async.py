@@ -15,12 +15,12 @@ from functools import partial
 from typing import Self
 
 from coterie._base.exports import public
-from coterie._cluster.client.arguments import seconds
+from coterie._cluster.client.arguments import check_not_applying, seconds
 from coterie._cluster.client.contexts_async import BaseClient, Context, context_of
+from coterie._cluster.client.cores import Compare, Step
 from coterie._cluster.client.keyvalue_async import KeyValue
 from coterie._cluster.client.locks_async import RecipeLock
 from coterie._cluster.client.tasks import Mutex, sleep, try_spawn
-from coterie._cluster.client.transactions_async import Transaction
 from coterie._cluster.recipes.transactions.databases import (
     CLUSTER_NAME_KEY,
     DECISION_PREFIX,
@@ -32,6 +32,7 @@ from coterie._cluster.recipes.transactions.databases import (
     Tasks,
 )
 from coterie._cluster.recipes.transactions.drivers_async import Part, part_of
+from coterie._cluster.recipes.transactions.intents_async import Intent
 from coterie._cluster.recipes.transactions.parts import Xid, ended_early, is_lock_timeout, kept_changes, shown
 from coterie.exceptions import (
     CompactedError,
@@ -67,8 +68,12 @@ class _Coordinator:
         self.id = uuid.uuid4().hex[:12]
         self._numbers = itertools.count()
         self._cluster = cluster
+        self.context = context
         self.lock = _lock_of(context, self.id)
         self.helpers = Tasks()
+        #: Whether the next transaction sends its intent early. Each short one allows that once, so that blocks that
+        #: are long or fail cause no further writes.
+        self.expects_short_block = False
         # The names of finished transactions, whose stored decisions can be deleted.
         self._ended = deque[str]()
         self._deleting = threading.Lock()
@@ -79,7 +84,7 @@ class _Coordinator:
         """Return a name for a new transaction. The letter tells it from those of releases that store no intent."""
         return f"{self._cluster}.{self.id}.t{next(self._numbers)}"
 
-    def forget(self, kv: KeyValue, name: str) -> None:
+    def forget(self, name: str) -> None:
         """Delete the decision about a transaction that has ended everywhere.
 
         Nobody waits for the deletion: it is done with the next decision, or else by a background write. If the deletion
@@ -89,21 +94,22 @@ class _Coordinator:
         self._is_busy = True
         # The lock is only a flag that shows that `_delete` is running. `_delete` releases it.
         if self._deleting.acquire(blocking=False):
-            try_spawn(self._delete, kv)
+            try_spawn(self._delete)
 
-    def with_deletions(self, write: Transaction) -> Transaction:
-        """Let a write also delete old decisions."""
+    def deletions(self) -> list[Step]:
+        """Return the steps with which a write deletes old decisions."""
+        steps: list[Step] = []
         with contextlib.suppress(IndexError):
             for _ in range(_DELETIONS):
                 key = DECISION_PREFIX + self._ended.popleft()
-                write.delete(key).delete(key + INTENT_SUFFIX)
-        return write
+                steps += ("delete", key, False), ("delete", key + INTENT_SUFFIX, False)
+        return steps
 
-    async def _delete(self, kv: KeyValue) -> None:
+    async def _delete(self) -> None:
         while True:
             try:
                 if self._ended:
-                    await self.with_deletions(kv.transaction()).commit()
+                    await self.context.core.transaction([], self.deletions(), [], self.context.timeout)
                 # While transactions keep finishing, the writes of their decisions delete the older ones.
                 while True:
                     self._is_busy = False
@@ -245,7 +251,8 @@ async def recover(
     Notes
     -----
     A copy of a data directory that was made in the instant between a transaction's intent and its decision looks
-    like a crash at that instant. Use ``coterie backup`` for a running store, because a restore rules that out.
+    like a crash at that instant, which may include the first 50 ms of the block. Use
+    ``coterie backup`` for a running store, because a restore rules that out.
 
     Release 0.9.0 stores no intents. Its undecided parts are rolled back if the history of the members or of etcd
     still shows the process that made them, and are otherwise reported as ``of another cluster``.
@@ -455,8 +462,13 @@ class DatabaseTransaction:
     async def __aenter__(self) -> Self:
         if self.name:
             raise RequestError("this transaction has ended or is in progress; start a new one")
+        check_not_applying()
         self._coordinator = await _coordinator_of(self._client)
         self.name = self._coordinator.next_name()
+        self._intent = Intent(self._client.kv, self.name, self._request_timeout)
+        if self._coordinator.expects_short_block:
+            self._coordinator.expects_short_block = False
+            self._intent.send_early(self._coordinator.helpers)
         try:
             for number, part in enumerate(self._parts):
                 await part.open()
@@ -573,12 +585,10 @@ class DatabaseTransaction:
                 )
 
     async def _store_intent(self) -> None:
-        """Record that parts may be prepared from now on, which lets `recover` roll them back."""
         self._may_have_intent = True
         try:
-            key = DECISION_PREFIX + self.name + INTENT_SUFFIX
-            await self._client.kv.put(key, b"", timeout=self._request_timeout)
-        except UnknownOutcomeError as error:
+            self._coordinator.expects_short_block = await self._intent.store()
+        except (UnknownOutcomeError, TimeoutError) as error:
             raise UnavailableError(
                 "everything was rolled back, because the cluster does not answer"
             ) from error
@@ -588,10 +598,15 @@ class DatabaseTransaction:
         key = DECISION_PREFIX + self.name
         lock = self._coordinator.lock
         # Require that no decision exists, because `_settle` stores a rollback if this request is delayed.
-        decision = self._client.kv.transaction().put(key, _COMMIT).require(key, exists=False)
-        decision.require(lock.key, create_revision=lock.token)
-        result = await self._coordinator.with_deletions(decision).commit(timeout=self._request_timeout)
-        return result.succeeded
+        conditions: list[Compare] = [
+            ("version", "==", key, False, 0),
+            ("create_revision", "==", lock.key, False, lock.token),
+        ]
+        steps = [("put", key, _COMMIT), *self._coordinator.deletions()]
+        succeeded, _, _ = await self._coordinator.context.core.transaction(
+            conditions, steps, [], self._request_timeout
+        )
+        return succeeded
 
     async def _settle(self, end: float) -> bool:
         """Return whether the in-flight decision to commit was stored. If it was not, store a rollback instead."""
@@ -640,7 +655,7 @@ class DatabaseTransaction:
             raise
         if not failures:
             # Delete the decision only after all commits, because `recover` needs it for a part that is left.
-            self._coordinator.forget(self._client.kv, self.name)
+            self._coordinator.forget(self.name)
             return
         await self._hand_over(_LEFT)
         for part in failures:
@@ -661,7 +676,7 @@ class DatabaseTransaction:
         if is_left := any(part.may_be_prepared for part in failures):
             await self._hand_over(_ROLL_BACK)
         elif self._may_have_intent:
-            self._coordinator.forget(self._client.kv, self.name)
+            self._coordinator.forget(self.name)
         raised = self._grace.interruption or cause
         for note in self._notes_on_rollback(raised, is_left=is_left):
             raised.add_note(note)

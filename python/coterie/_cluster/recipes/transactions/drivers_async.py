@@ -7,6 +7,7 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from coterie._base.borrowed.psycopg import simple_query
 from coterie._cluster.client.tasks import OPERATORS_WAIT
 from coterie._cluster.recipes.transactions import parts
 from coterie._cluster.recipes.transactions.parts import (
@@ -90,11 +91,16 @@ class Part(parts.BasePart):
             # The local value lasts as long as this transaction, and the other one appears if it is committed.
             # A query would take a snapshot, after which the program could not choose an isolation level.
             markers = f"SET coterie.part = '{name}'", "SET LOCAL coterie.part = 'open'"
-            own_limit = await self._query(*markers, "SHOW lock_timeout")
+            limiting = [f"SET LOCAL lock_timeout = {math.ceil(limit * 1000)}"] if limit else []
+            # Few connections have their own limit, so save a round trip if the driver returns all results.
+            at_once = limiting if self._is_plain_psycopg() else []
+            own_limit = await self._query(*markers, "SHOW lock_timeout", *at_once)
             self._marker = name
-            if limit and own_limit == "0":
-                self.has_lock_timeout = True
-                await self._query(f"SET LOCAL lock_timeout = {math.ceil(limit * 1000)}")
+            self.has_lock_timeout = bool(limit) and own_limit == "0"
+            if self.has_lock_timeout and not at_once:
+                await self._query(*limiting)
+            elif at_once and not self.has_lock_timeout:
+                await self._query(f"SET LOCAL lock_timeout = '{own_limit}'")
         elif self._is_mariadb:
             # After a reconnection, statements would run outside the transaction.
             self._reconnects, self.driver.auto_reconnect = self.driver.auto_reconnect, False
@@ -125,21 +131,25 @@ class Part(parts.BasePart):
                 self.has_ended = marker == self._marker
 
     async def _query(self, *statements: str) -> str:
-        """Run statements in PostgreSQL, in one round trip. Return the first value that the last one has returned."""
+        """Run statements in PostgreSQL, and return the value of their query. Except in plain psycopg, it comes last."""
+        if self._is_plain_psycopg():
+            async with self.driver.lock:
+                return str(await self.driver.wait(simple_query(self.driver.pgconn, "; ".join(statements))))
         async with self.driver.cursor() as cursor:
             if not hasattr(self.driver, "pgconn"):  # psycopg2
                 await cursor.execute("; ".join(statements))
                 row = await cursor.fetchone() if cursor.description else [""]
                 value = next(iter(row.values() if isinstance(row, Mapping) else row))
                 return value.decode() if isinstance(value, bytes) else str(value)
-            for each in statements if self._is_in_pipeline() else ["; ".join(statements)]:
+            for each in statements:
                 await cursor.execute(each, prepare=False)
             await self._sync_pipeline()
-            while cursor.nextset():
-                pass
             # Use the raw result, which does not depend on the program's row factory.
             value = cursor.pgresult.get_value(0, 0) if cursor.pgresult.ntuples else None
             return bytes(value or b"").decode()
+
+    def _is_plain_psycopg(self) -> bool:
+        return self._is_psycopg and not self._is_in_pipeline()
 
     def _is_in_pipeline(self) -> bool:
         return bool(getattr(getattr(self.driver, "pgconn", None), "pipeline_status", False))

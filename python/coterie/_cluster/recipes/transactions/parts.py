@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import inspect
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, ClassVar, Literal
 
 from coterie._base.address import without_password
@@ -62,6 +62,7 @@ class BasePart:
         self._check_kind(driver, is_asynchronous=inspect.iscoroutinefunction(driver.tpc_begin))
         self.driver = driver
         self.is_tested = not _TESTED.isdisjoint(packages)
+        self._is_psycopg = "psycopg" in packages
         self._is_mariadb = hasattr(driver, "tpc_state")
         self._is_postgres = status_of(driver) is not None
 
@@ -264,10 +265,15 @@ def shown(connection: object) -> str:
     return f"this {connection.__class__.__module__}.{connection.__class__.__qualname__}"
 
 
-def packages_of(connection: object) -> set[str]:
+def packages_of(connection: object) -> frozenset[str]:
     """Return the packages that define a connection's class and its bases."""
     # Use `__class__` rather than `type`, so that a tracing library's proxy reports the class that it wraps.
-    return {kind.__module__.partition(".")[0] for kind in connection.__class__.__mro__}
+    return _packages_in(connection.__class__.__mro__)
+
+
+@lru_cache(maxsize=32)
+def _packages_in(classes: tuple[type, ...]) -> frozenset[str]:
+    return frozenset(kind.__module__.partition(".")[0] for kind in classes)
 
 
 def name_in(xid: Xid) -> str:
