@@ -24,10 +24,6 @@ _DELIMITERS = ",;\t|"
 _SAMPLE = 100
 # The maximum length of a cell. Without a limit, an unclosed quote could pull the rest of the file into memory.
 _CELL = 1 << 27
-# Matches a cell that is a number, a date or a time.
-_NUMBER = re.compile(r"\W*\d[\d\W]*")
-# Matches a cell that stands for a missing number.
-_MISSING = re.compile(r"\W*(n\W?a|nan|null|none)?\W*", re.IGNORECASE)
 # Matches a quoted cell on one line.
 _QUOTED = re.compile(r'"[^"\r\n]*"')
 
@@ -193,10 +189,9 @@ def _title_lines(chosen: _Table, tables: list[_Table], start: int, path: str) ->
     possible = [(line, each) for each in tables if (line := each.header_behind_title(chosen)) is not None]
     if not possible:
         return 0
-    is_one_column = tables[0].count(1) == len(tables[0].rows)
-    if evident := [line for _, each in possible if (line := each.evident_header(is_one_column))]:
-        return min(evident)
     line, table = min(possible, key=lambda pair: pair[0])
+    if table.has_title_above(line, is_one_column=tables[0].count(1) == len(tables[0].rows)):
+        return line
     remedy = "restkey='rest'" if table is chosen else f"delimiter={chosen.dialect['delimiter']!r}"
     raise csv.Error(
         f"the first row of {path} does not fit the rows from line {start + line + 1} on: if it is a title, set "
@@ -210,10 +205,10 @@ class _Table:
     def __init__(self, head: list[str], dialect: Dialect) -> None:
         self.dialect = dialect
         self._head = head
-        self.header_end = len(head)
         self.rows: list[list[str]] = []
-        # The line on which each row starts.
+        # The line on which each row starts, and the line after its last.
         self.starts: list[int] = []
+        self._ends: list[int] = []
         reader = _reader(head, dialect)
         sample, delimiter = "".join(head), reader.dialect.delimiter
         #: Whether the delimiter occurs, but only between quotes.
@@ -223,10 +218,11 @@ class _Table:
         with contextlib.suppress(csv.Error, ValueError):
             for cells in reader:
                 if _filled(cells):
-                    self.header_end = self.header_end if self.rows else reader.line_num
                     self.rows.append(cells)
                     self.starts.append(start)
+                    self._ends.append(reader.line_num)
                 start = reader.line_num
+        self.header_end = self._ends[0] if self.rows else len(head)
         self.width = len(self.rows[0]) if self.rows else 0
 
     def count(self, width: int) -> int:
@@ -243,57 +239,34 @@ class _Table:
         counts = Counter(sorted(map(len, self.rows[first:])))
         return max(counts, key=counts.__getitem__, default=0)
 
-    def evident_header(self, is_one_column: bool) -> int | None:
-        """Return the line of a header that is clearly below a title, or None.
+    def has_title_above(self, line: int, *, is_one_column: bool) -> bool:
+        """Return whether the rows above a line have the shape of a title. What their cells say plays no part.
 
-        Such a header is the first of the widest rows and has no numbers. It stands above a column of numbers, or
-        below a blank line. A blank line is not enough if the file also makes sense as one column.
+        A row of a title stands above a blank line, or fills at least two cells fewer than the header. A row that is one
+        cell narrower may be a header itself: R writes no name above its column of row names.
         """
-        widths = list(map(_filled, self.rows))
-        width = max(widths, default=0)
-        at = widths.index(width) if widths else 0
+        at = self.starts.index(line)
+        width = _filled(self.rows[at])
         body = self.rows[at + 1 :]
-        if not 0 < at <= len(body) or any(len(cells) < width for cells in body):
-            return None
-        if any(_NUMBER.fullmatch(str(name)) for name in self.rows[at]):
-            return None
-        above, line, below = self.starts[at - 1 : at + 2]
-        is_narrow = max(widths[:at]) == 1
-        is_apart = line - above > 1 == below - line and (at == 1 or is_narrow)
-        # `name,` may be a header whose second column has no name. After a title, a spreadsheet pads the blank line too.
-        may_be_header = len(self.rows[0]) == width == 2 and not (
-            is_apart and self._head[line - 1].strip("\r\n")
+        is_apart = self._is_above_blank_line(at - 1)
+        if not body or (len(body) < at and not is_apart):
+            return False
+        # The cells of a single column may contain another delimiter, but hardly the same number of times.
+        if is_one_column and any(len(cells) != len(self.rows[at]) for cells in body):
+            return False
+        return all(
+            count <= width - 2 or (is_apart and count == 1) or self._is_above_blank_line(index)
+            for index, count in enumerate(map(_filled, self.rows[:at]))
         )
-        if self._names_numbers(at):
-            return line if (is_narrow or is_apart) and not may_be_header else None
-        if is_one_column or may_be_header:
-            return None
-        # A blank line may also follow a header whose rows have extra cells.
-        return line if is_apart and not self._is_prose(at) and (is_narrow or self._is_prose(0)) else None
 
-    def _is_prose(self, at: int) -> bool:
+    def _is_above_blank_line(self, at: int) -> bool:
+        """Return whether a blank line follows a row, in a file that does not have one after every row."""
+        gaps = [start > end for end, start in zip(self._ends, self.starts[1:], strict=False)]
+        return gaps[at] and not all(gaps)
+
+    def _is_spaced(self, at: int) -> bool:
         """Return whether a space follows a delimiter in a row, as in `Sales, 2026`."""
         return f"{self.dialect.get('delimiter', ',')} " in _QUOTED.sub('""', self._head[self.starts[at]])
-
-    def _names_numbers(self, at: int) -> bool:
-        """Return whether a row has no numbers, but stands above a column of numbers."""
-        if any(_NUMBER.fullmatch(str(name)) for name in self.rows[at]):
-            return False
-        columns = zip(*self.rows[at + 1 :], strict=False)
-        filled = ([str(cell) for cell in column if cell != ""] for column in columns)
-        return any(column and all(map(_NUMBER.fullmatch, column)) for column in filled)
-
-    def _has_wide_title(self) -> bool:
-        """Return whether the second row looks like a header, and the first is written differently, as `Sales, 2026` is."""
-        if len(self.rows) < 3 or _filled(self.rows[1]) < self.width or not self._names_numbers(1):
-            return False
-        first, second, third = self.starts[:3]
-        if any(_NUMBER.fullmatch(str(cell)) for cell in self.rows[0]) and not any(
-            _MISSING.fullmatch(str(cell)) for cell in self.rows[1][: self.width]
-        ):
-            return True
-        is_prose = self._is_prose(0) and not self._is_prose(1)
-        return is_prose or _filled(self.rows[0]) < self.width or second - first > 1 == third - second
 
     def header_behind_title(self, chosen: _Table) -> int | None:
         """Return the line of the likely header after a title, or None.
@@ -306,12 +279,14 @@ class _Table:
             # Most rows have one cell, so a long title may precede a short table. Look for the table at the end.
             wide = len(list(itertools.takewhile(lambda width: width > 1, reversed(widths))))
             return self.starts[-wide] if wide > 1 and chosen.width == 1 else None
-        line = self.starts[widths.index(usual)]
+        line = next(start for start, width in zip(self.starts, widths, strict=True) if width >= usual)
         if self is chosen:
-            if usual == self.width and widths[0] > 1 and self._has_wide_title():
-                return self.starts[1]
-            # A title row is either narrower than the usual row, or has one filled cell (spreadsheets pad the rest).
-            return line if usual > self.width or widths[0] == 1 else None
+            # A first row that is as wide as the table is its header, unless it is set apart and punctuated as a sentence.
+            if self._is_above_blank_line(0) and self._is_spaced(0) and not self._is_spaced(1):
+                return max(line, self.starts[1])
+            # A regular file may leave its last column unnamed.
+            is_regular = 1 < widths[0] == usual - 1 < self.width and not self._is_above_blank_line(0)
+            return None if widths[0] >= usual or is_regular else line
         # `chosen` may have guessed its delimiter from a title row, while the real header uses this table's delimiter.
         is_one_cell = line in chosen.starts and len(chosen.rows[chosen.starts.index(line)]) == 1
         return line if is_one_cell and usual > widths[0] and count > max(1, len(widths) / 3) else None

@@ -37,11 +37,21 @@ def test_the_same_rows_are_read(text: str, blocksize: int | None, tmp_path: Path
 
 @pytest.mark.parametrize("blocksize", [None, 12])
 @pytest.mark.parametrize("delimiter", ",;\t")
-@pytest.mark.parametrize("title", ["Staff\n", "Staff\n\nMay\n", "Staff{}\n{}\n"])
+@pytest.mark.parametrize("title", ["Staff\n\n", "Staff\n\nMay\n\n", "Staff{}\n{}\n", "Staff, May\n\n"])
 def test_a_title_is_skipped(title: str, delimiter: str, blocksize: int | None, tmp_path: Path) -> None:
     text = title.replace("{}", delimiter) + CLEAN.replace(",", delimiter)
     assert read(tmp_path, text, blocksize=blocksize) == ROWS
     assert read(tmp_path, text, skiprows=title.count("\n")) == ROWS
+
+
+@pytest.mark.parametrize("delimiter", ",;\t|")
+@pytest.mark.parametrize("title", ["Staff\n", "Staff,,\n", "2026\nMay\n", "Staff,2026,\n,,\n"])
+@pytest.mark.parametrize("table", ["a,b,c\nx,y,z\n", "a,2023,2024\n1,2,3\n", "1,2,3\nNA,,z\n"])
+def test_what_the_cells_say_plays_no_part(title: str, table: str, delimiter: str, tmp_path: Path) -> None:
+    table += table.partition("\n")[2] * 2
+    expected = list(csv.DictReader(table.splitlines()))
+    assert read(tmp_path, (title + table).replace(",", delimiter)) == expected
+    assert read(tmp_path, table.replace(",", delimiter)) == expected
 
 
 @pytest.mark.parametrize("title", ["Staff, May\n\n", "Staff\nMay\n\n"])
@@ -81,21 +91,17 @@ def test_quotes_spaces_and_trailing_delimiters_are_not_ambiguous(text: str, tmp_
         ('a,"b\n1,x\n', "quote that is not closed"),
         ("a,b,b\n1,2,3\n", "2 columns named 'b'"),
         ("a;b|c\n1;2|3\n", "separated by ';' or by "),
-        ("Report\nby me\nfor you\nin EUR\nMay\n\na,b\n1,2\n", "skiprows=6"),
         ("Sales, 2026\nitem,city,amount\ntea,Oslo,5\nmilk,Rome,6\n", "skiprows=1"),
-        ("Sales, 2026\nitem,amount\ntea,5\n", "skiprows=1"),
-        ("Sales,2026\n\nitem,amount\ntea,5\n", "skiprows=2"),
-        ("Sales,2026,\nitem,city,amount\ntea,Oslo,5\n", "skiprows=1"),
-        ("Exported,2026-01-31\nitem,amount\ntea,5\n", "skiprows=1"),
-        ("name,city\n\nann,Oslo,Norway\nbob,Rome,Italy\n", "skiprows=2.*restkey="),
-        ("name\n\nDoe, John\nRoe, Jane\n", "skiprows=2"),
+        ('"count"\n"GAPDH",NA\n"ACTB",12\n', "skiprows=1.*restkey="),
+        ('"count"\n\n"GAPDH",NA\n\n"ACTB",12\n', "skiprows=2.*restkey="),
+        ("option\ncolor|red\nsize|42\n", "skiprows=1.*delimiter=','"),
+        ("genres\na|b|c\nd|e|f\ng|h\ni|j|k\n", "skiprows=1.*delimiter=','"),
+        ("Staff\n\nMay\n" + CLEAN, "skiprows=3"),
+        ("Staff\na;b\n1,5;2,5\n3,5;4,5\n", "skiprows=1"),
         ("amount\n1,200\n3,400\n", "skiprows=1"),
         ("name\nDoe, John\nRoe, Jane\n", "skiprows=1"),
         ("a,b\n1,2\n\nx,y,z\n1,2,3\n4,5,6\n", "skiprows=3"),
         ("Staff\na,b\n", "skiprows=1"),
-        ("tags\n\nred|blue\nold|new\n", "skiprows=2.*delimiter=','"),
-        ("name,\n\nann,Oslo\nbob,Rome\n", "skiprows=2.*restkey="),
-        ("name,\n\nann,unknown\nbob,1\n", "skiprows=2.*restkey="),
         ("name,\nann,unknown\nbob,1\n", "skiprows=1.*restkey="),
     ],
 )
@@ -116,6 +122,9 @@ def test_a_file_that_would_lose_data_is_refused(text: str, cause: str, tmp_path:
         ('item,"Price, USD"\ntea,unknown\nmilk,5\n', {}),
         ("country,2026\nNorway,n/a\nSweden,5\n", {}),
         ("country,2026,note\nNorway,,x\nSweden,5,y\n", {}),
+        ("country,2023,2024\nAndorra,withheld,withheld\nItaly,1,2\n", {}),
+        ("Exported,2026-01-31\nitem,amount\ntea,5\n", {}),
+        ("a,b\n\nx,y\n1,2\n", {}),
         ("a|b\nx\ny\n", {}),
         ('a,b\n1,2\n"",""\n,\n3,4\n', {}),
         ('a\nx;y\n""\nz\nw\n', {}),
