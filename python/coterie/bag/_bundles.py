@@ -87,6 +87,11 @@ def stream(index: int, *bundles: Bundle) -> Stored:
     return Stored(None, [blob for bundle in bundles for _, blob in bundle.pickles(index, index + 1)])
 
 
+def all_streams(count: int, *bundles: Bundle) -> Stored:
+    """Return all `count` streams as one, bundle by bundle."""
+    return Stored(None, [blob for bundle in bundles for _, blob in bundle.pickles(0, count)])
+
+
 def fan_out(ranges: int) -> int:
     """Return the fan-out per round that splits the streams into `ranges` ranges in the fewest rounds."""
     rounds = next(count for count in itertools.count(1) if FAN_OUT**count >= ranges)

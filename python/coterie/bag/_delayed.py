@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import pickle
+import operator
 from collections import Counter
 from collections.abc import Hashable, Sequence
 from typing import Any
@@ -11,7 +11,7 @@ from coterie._base.borrowed import dask as borrowed_dask
 from coterie._distributed import dask_graphs
 from coterie._distributed.scope import is_instance
 from coterie.bag._elements import only
-from coterie.bag._tasks import Call, Expression, as_tuple, call, dump, once, warn
+from coterie.bag._tasks import Call, Expression, as_tuple, call, once_for_several
 
 
 def computed(value: Any) -> object:
@@ -33,34 +33,15 @@ def expressions(uses: Sequence[tuple[Any, int]]) -> dict[int, Expression]:
     made: dict[Hashable, Call] = {}
     for group in groups:
         result = call(run, group, *(made[key] for key in group.inputs))
-        made[group.key] = call(only, once(call(as_tuple, result))) if counts[group.key] > 1 else result
-    return {at: call(getattr, made[key], "value") for at, key in roots.items()}
+        made[group.key] = (
+            call(only, once_for_several(call(as_tuple, result))) if counts[group.key] > 1 else result
+        )
+    return {at: call(operator.getitem, made[key], 0) for at, key in roots.items()}
 
 
-class _Result:
-    """The value of a group of tasks. If it cannot be pickled, as with a connection, each reader computes its own."""
-
-    def __init__(self, value: object, recipe: tuple[Any, ...] = ()) -> None:
-        self.value = value
-        self._recipe = recipe
-
-    def __reduce__(self) -> tuple[object, ...]:
-        try:
-            return _loaded, (bytes(dump(self.value)),)
-        except Exception as error:  # noqa: BLE001 - whatever a user's class raises
-            warn(
-                f"the result of {self._recipe[0].key} cannot be pickled, so each use computes it again: {error}"
-            )
-            return run, self._recipe
-
-
-def run(group: dask_graphs.Group, *inputs: _Result) -> _Result:
-    """Run a group of Dask's tasks on the results of others."""
-    return _Result(group(*(one.value for one in inputs)), (group, *inputs))
-
-
-def _loaded(pickled: bytes) -> _Result:
-    return _Result(pickle.loads(pickled))
+def run(group: dask_graphs.Group, *inputs: tuple[object]) -> tuple[object]:
+    """Run a group of Dask's tasks on the results of others. Each is in a tuple, so that an iterator stays one when stored."""
+    return (group(*(value for (value,) in inputs)),)
 
 
 def _is_from_dask(value: object) -> bool:

@@ -17,11 +17,23 @@ from typing import Any, NamedTuple, TypeVar, cast
 
 from coterie._distributed import graph
 from coterie._pool.progress import Watcher
-from coterie.bag import _bundles as bundles, _delayed, _elements as each, _tasks as tasks
+from coterie.bag import _bundles as bundles, _elements as each, _tasks as tasks
 from coterie.bag._explained import operation
 from coterie.bag._local import Run
 from coterie.bag._plans import even_cuts
-from coterie.bag._tasks import Call, Expression, Held, Part, Piece, Stored, Task, call, leaves, map_leaves
+from coterie.bag._tasks import (
+    Call,
+    Expression,
+    Held,
+    Part,
+    Piece,
+    Report,
+    Stored,
+    Task,
+    call,
+    leaves,
+    map_leaves,
+)
 
 T = TypeVar("T")
 
@@ -35,10 +47,8 @@ _RESTARTS = 2
 #: share of the total budget would be too small.
 TASK_MEMORY = 1 << 28
 # A task with one of these functions needs no shuffle. All other tasks do.
-_UNSHUFFLED = tasks.alone, tasks.repeatable, each.accumulated
+_UNSHUFFLED = tasks.alone, tasks.for_several, each.accumulated
 
-# The elements that a task has skipped, and its warnings.
-Report = tuple[tasks.Skipped, list[str]]
 # A function that runs on a worker. It takes an expression, a memory budget, and the values for its `Slot` arguments.
 _Worker = Callable[[Expression, int, list[object]], object]
 
@@ -167,9 +177,7 @@ class ClusterRun(Run):
         return handles[len(reports) + len(kept) :]
 
     def _note(self, report: Report) -> None:
-        skipped, warnings = report
-        self._skipped |= skipped
-        self._warnings |= dict.fromkeys(warnings)
+        self._skipped |= report.skipped
 
     def _finish(self, expressions: Sequence[Expression]) -> None:
         """Add the tasks that expressions need to the graph, and run it up to the last shuffle."""
@@ -197,15 +205,21 @@ class ClusterRun(Run):
         versions = dict[object, int]()
         for task, own in sent.items():
             rows = []
+            key_forms = set[object]()
             for sender, (handle, (size, checksum, inputs, report)) in zip(own, outcomes, strict=False):
                 # All sending tasks must have seen the same shared inputs, such as the bounds of a sort.
                 *_, dependencies = sender.args
                 if list(map(versions.setdefault, dependencies, inputs)) != inputs:
                     raise bundles.ChangedError
                 self._note(report)
+                key_forms |= report.key_forms
                 rows.append((handle, size, checksum))
-            self._done[task] = [None] * task.count
-            columns.append(_Column(task, 0, task.count, *zip(*rows, strict=True)))
+            if len(key_forms) > 1:
+                everything = call(bundles.all_streams, task.count, *(Held(handle) for handle, *_ in rows))
+                self._done[task] = [everything, *[call(bundles.all_streams, 0)] * (task.count - 1)]
+            else:
+                self._done[task] = [None] * task.count
+                columns.append(_Column(task, 0, task.count, *zip(*rows, strict=True)))
         return columns
 
     def _shuffle(self, columns: list[_Column], later: list[Expression]) -> None:
@@ -331,11 +345,9 @@ def _streams_of(name: str, column: _Column) -> list[Call]:
 
 
 def _may_report(expression: Expression) -> bool:
-    """Return whether an expression may skip elements, or warn."""
+    """Return whether an expression may skip elements."""
     return type(expression) is Call and (
-        "skips" in expression.kwds
-        or expression.function is _delayed.run
-        or any(map(_may_report, (*expression.args, *expression.kwds.values())))
+        "skips" in expression.kwds or any(map(_may_report, (*expression.args, *expression.kwds.values())))
     )
 
 
@@ -344,10 +356,9 @@ def _may_report(expression: Expression) -> bool:
 
 def _reported(expression: Expression, budget: int, inputs: list[object]) -> list[Any]:
     """Evaluate an expression. Return its stored streams, followed by a `Report`."""
-    warnings: list[str] = []
-    extents, skipped = tasks.work(inputs, None, budget, call(tasks.store, expression), warnings)
+    extents, report = tasks.work(inputs, None, budget, call(tasks.store_to_send, expression))
     # Copy to `bytes`. A stream that the task forwards unchanged may be a view into a whole bundle's buffer.
-    return [*(Stored(None, list(map(bytes, stream))) for stream in extents), (skipped, warnings)]
+    return [*(Stored(None, list(map(tasks.as_bytes, stream))) for stream in extents), report]
 
 
 def _single(expression: Expression, budget: int, inputs: list[object]) -> object:
@@ -362,22 +373,21 @@ def _sent(expression: Expression, budget: int, inputs: list[object]) -> list[obj
 
 
 def _result(expression: Expression, budget: int, inputs: list[object]) -> tuple[bytes, Report]:
-    warnings: list[str] = []
-    value, skipped = tasks.work(inputs, None, budget, expression, warnings)
+    value, report = tasks.work(inputs, None, budget, expression)
     # Pickle the result here, because Dask and Ray would otherwise return read-only arrays.
-    return bytes(tasks.dump(value)), (skipped, warnings)
+    return bytes(tasks.dump(value)), report
 
 
 def _elements(expression: Expression, budget: int, inputs: list[object]) -> object:
-    value, skipped = tasks.work(inputs, None, budget, expression)
-    _announce(skipped)
+    value, report = tasks.work(inputs, None, budget, expression)
+    _announce(report.skipped)
     return value
 
 
 def _announced(expression: Expression, budget: int, inputs: list[object]) -> list[Any]:
     """Like `_reported`, for a graph that Dask's client runs, which fetches no reports."""
     outputs = _reported(expression, budget, inputs)
-    _announce(outputs[-1][0])
+    _announce(outputs[-1].skipped)
     return outputs
 
 

@@ -16,8 +16,8 @@ from coterie.bag._tasks import (
     Task,
     alone,
     call,
+    for_several,
     needs_workers,
-    repeatable,
     senders,
     steps,
 )
@@ -85,7 +85,7 @@ def _text(expression: Expression) -> str:
     if type(expression) is not Call:
         return "results" if isinstance(expression, Piece) else "elements"
     function, args, kwds, _ = expression
-    if function in (alone, repeatable):
+    if function in (alone, for_several):
         return _text(args[0])
     if function is operator.call:
         return _text(call(*args))

@@ -9,6 +9,7 @@ from typing import NamedTuple, NoReturn
 
 from coterie.bag import _elements as each, _keys as keys
 from coterie.bag._elements import Function
+from coterie.bag._equality import canonical
 from coterie.bag._plans import shuffle
 from coterie.bag._tasks import Call, Expression, Part, Piece, Stored, call, joined, once, pieces
 
@@ -107,7 +108,7 @@ def _with_matched_keys(
     matched = set[object]()
 
     def noted(element: object) -> object:
-        if (name := key(element)) in known:
+        if (name := canonical(key(element))) in known:
             matched.add(name)
         return name
 
@@ -116,4 +117,4 @@ def _with_matched_keys(
 
 def _unmatched(table: Stored, key: Function, *matched: Part) -> Iterator[keys.Pair]:
     names = set(itertools.chain.from_iterable(matched))
-    return ((row, None) for row in table if key(row) not in names)
+    return ((row, None) for row in table if canonical(key(row)) not in names)

@@ -1,7 +1,7 @@
 """Grouping by key: combining a partition's elements, and the shuffle that brings all values of a key to one partition.
 
-Keys are equal if Python says so, on any worker: `stable_hash` is the same for 1, 1.0 and True. Python's own hash of
-a string differs from process to process.
+A dict keeps NaNs apart, so they are united where the values of a key are merged. That costs one test for each
+distinct key, and none for each element.
 """
 
 from __future__ import annotations
@@ -10,21 +10,15 @@ import functools
 import itertools
 import operator
 import pickle
-import zlib
 from bisect import bisect_right
-from collections import Counter, UserString, defaultdict, deque
+from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
-from datetime import UTC, date, datetime, time, timedelta
-from enum import Enum
-from ipaddress import IPv4Address, IPv6Address
-from numbers import Number
-from pathlib import PurePath
 from typing import Any, TypeVar
-from uuid import UUID
 
 from coterie._coterie import bag_packed, bag_sums, bag_unpacked
 from coterie._distributed.cancellation import checked
 from coterie.bag._elements import Function, check_pair
+from coterie.bag._equality import OwnHashError, canonical, partial_hash, stable_hash
 from coterie.bag._known import Lines, merged_words
 from coterie.bag._sorting import ordered
 from coterie.bag._spilling import GROWTH, divided, pickled_size
@@ -39,7 +33,6 @@ Groups = dict[object, object]
 Add = Callable[[Groups, Iterable[Any]], None]
 # Merges the values that several partitions have for a key.
 Merge = Callable[[list[Any]], object]
-_Hasher = Callable[[Any], int]
 # How many keys a partition combines in memory before it passes them on.
 _KEYS = 1 << 18
 # How many values are reduced at a time.
@@ -48,18 +41,6 @@ _VALUES = 1 << 20
 # each time. The values of a single key always stay together.
 _LEVELS = 3
 _PARTS = 256
-
-
-def check(key: object, *, is_last_read: bool = False) -> None:
-    """Raise an error for a key that is not equal to itself, because its values could never be grouped."""
-    # Tuples compare their items by identity first, so a tuple that contains NaN equals itself until it is pickled.
-    if key != key or (isinstance(key, tuple) and any(part != part for part in key)):  # noqa: PLR0124 - the test for NaN
-        # Omit the line number from the error. Keys are usually checked after grouping, when the reader has moved on.
-        if not is_last_read:
-            here.location = None
-        raise ValueError(
-            f"the key {key!r} is not equal to itself: use another key for missing values, such as None"
-        )
 
 
 def combined(add: Add, elements: Part, *, are_pairs: bool = False) -> Iterable[Pair]:
@@ -118,14 +99,21 @@ def merged(merge: Merge, *parts: Stored) -> Iterable[Pair]:
     totals: Groups = {}
     # sum() starts from 0, whereas reduce_by_key() starts from the first value, which may be a string or a list.
     bag_sums(totals, pairs, from_zero=merge is sum)
-    deque(map(check, totals), maxlen=0)
-    return totals.items()
+    return _merged(merge, _grouped(totals.items())) if _with_nan(totals) else totals.items()
+
+
+def _with_nan(keys: Iterable[object]) -> list[object]:
+    return [key for key in keys if canonical(key) is not key]
 
 
 def _merged(merge: Merge, groups: dict[object, list[object]]) -> Iterator[Pair]:
+    # As in a dict, the first of several equal keys stands for all.
+    firsts: dict[object, object] = {}
+    for key in _with_nan(groups):
+        if (first := firsts.setdefault(canonical(key), key)) is not key:
+            groups[first] += groups.pop(key)
     # Each group is dropped as soon as it is merged, so that its memory is free for the results.
     for key in list(groups):
-        check(key)
         yield key, merge(groups.pop(key))
 
 
@@ -146,11 +134,23 @@ def scatter(
     """Divide pairs among `count` partitions by their keys. `starts` gives the first partition of each stream.
 
     The values of a key within a batch are packed into one stored pair: see `bag_packed`.
+
+    A key with its own ``__hash__`` may equal any other, and only a dict in one process can tell. So hashes bring equal
+    keys together only if all keys have one form: the same parts of them have a stable hash. The task reports the forms
+    that it has seen. If a shuffle has several, its first partition gets all streams, sender by sender.
     """
     starts = list(starts or range(count))
+    forms = here.report.key_forms
 
     def stream_of(pair: Pair) -> int:
-        return bisect_right(starts, hash((stable_hash(pair[0]), 0)) % count) - 1
+        try:
+            code = stable_hash(pair[0])
+            forms.add(None)
+        except OwnHashError:
+            code, form = partial_hash(pair[0])
+            forms.add(form)
+        # The last stream is read last, so the values of a key stay in order.
+        return (len(starts) if len(forms) > 1 else bisect_right(starts, hash((code, 0)) % count)) - 1
 
     return divided(pairs, stream_of, len(starts), here.path, iter if is_packed else _packed)
 
@@ -167,11 +167,15 @@ def gather(merge: Merge, *parts: Stored, level: int = 0) -> Iterator[Pair]:
     if size <= here.budget or level == _LEVELS:
         return _merged(lambda packed: merge(bag_unpacked(packed)), _grouped(pairs))
     count = min(size // here.budget + 2, _PARTS)
-    # Include the level in the hash, so that keys which landed in the same part are now spread out. Falling
-    # back to Python's `hash` is safe, because all these keys are in one process. The smaller parts are
+    # Include the level in the hash, so that keys which landed in the same part are now spread out. The smaller parts are
     # written to a separate file, which is freed as soon as they are merged.
     level += 1
-    smaller = divided(pairs, lambda pair: hash((stable_hash(pair[0], hash), level)) % count, count, Spill())
+    try:
+        smaller = divided(pairs, lambda pair: hash((stable_hash(pair[0]), level)) % count, count, Spill())
+    except OwnHashError:
+        # Python's hash is right within one process. It is the second choice, as it gives another order in each run.
+        pairs = itertools.chain.from_iterable(parts)
+        smaller = divided(pairs, lambda pair: hash((canonical(pair[0]), level)) % count, count, Spill())
     return itertools.chain.from_iterable(gather(merge, part, level=level) for part in smaller)
 
 
@@ -183,66 +187,6 @@ def _regrouped(pairs: Iterable[Pair]) -> Iterator[Pair]:
 def _in_order(numbered: Iterable[tuple[int, T]]) -> Iterator[T]:
     """Sort elements by their sequence numbers, which restores the order of an in-memory grouping."""
     return map(operator.itemgetter(1), ordered(operator.itemgetter(0), False, numbered))
-
-
-def stable_hash(key: Any, unknown: Callable[[object], int] = lambda _: 0) -> int:
-    """Return a hash that is the same for equal keys in every process.
-
-    If a key's type has unknown equality rules, `unknown` supplies its hash. By default, one worker groups all
-    such keys.
-    """
-    method: object = type(key).__hash__
-    if (hasher := _BY_HASH.get(method)) is not None:
-        return hasher(key)
-    if method is tuple.__hash__ or method is frozenset.__hash__:
-        hashes = [stable_hash(item, unknown) for item in key]
-        return hash(tuple(hashes) if method is tuple.__hash__ else frozenset(hashes))
-    if type(key).__module__ == "numpy" and hasattr(key, "item") and key.dtype.kind not in "fc":
-        # A NumPy scalar equals the corresponding Python value, so it must get the same hash. Times in units that
-        # Python lacks, such as nanoseconds, would become integers.
-        check(key)
-        value = key.astype(f"{key.dtype.kind}8[us]") if key.dtype.kind in "mM" else key
-        return stable_hash(value.item(), unknown)
-    for kind, hasher in _BY_TYPE:
-        if isinstance(key, kind):
-            return hasher(key)
-    return unknown(key)
-
-
-def _number(key: object) -> int:
-    """Return the hash of a number: equal numbers have equal hashes, whatever their types."""
-    check(key)
-    return hash(key)
-
-
-def _moment(key: datetime) -> int:
-    """Return the hash of a datetime, without the nanoseconds that pandas adds."""
-    check(key)
-    # Python's hash of an aware datetime is the same in every process, and for the same instant in any time zone.
-    return hash(datetime.combine(key.date(), key.time(), UTC if key.utcoffset() is None else key.tzinfo))
-
-
-def _duration(key: timedelta) -> int:
-    """Return the hash of a timedelta, without the nanoseconds that pandas adds."""
-    return hash((key.days, key.seconds, key.microseconds))
-
-
-# Stable hash functions, keyed by a type's `__hash__` method. A subclass that defines its own equality also has its own
-# `__hash__`, so it does not match.
-_BY_HASH: dict[object, _Hasher] = {
-    int.__hash__: hash,
-    str.__hash__: lambda key: zlib.crc32(key.encode("utf-8", "surrogatepass")),
-    bytes.__hash__: zlib.crc32,
-    memoryview.__hash__: lambda key: zlib.crc32(key.tobytes()),
-    UserString.__hash__: lambda key: stable_hash(key.data),
-    UUID.__hash__: hash,
-    IPv4Address.__hash__: lambda key: hash(int(key)),
-    IPv6Address.__hash__: lambda key: hash(int(key)),
-    PurePath.__hash__: lambda key: stable_hash(str(key).lower()),
-    date.__hash__: lambda key: _moment(datetime.combine(key, time())),
-    Enum.__hash__: lambda key: stable_hash(key.name),
-}
-_BY_TYPE: list[tuple[type, _Hasher]] = [(Number, _number), (datetime, _moment), (timedelta, _duration)]
 
 
 # Combining the elements of a key
@@ -264,12 +208,18 @@ def add_folded(
 ) -> None:
     """Reduce the elements of each key with a function of two arguments."""
     new = object()
+    firsts: dict[object, object] = {}
     for element in elements:
         name = key(element)
         try:
             total = groups[name]
         except KeyError:
             total = new
+            # Unite NaNs at once, because `function` may be unable to merge two results.
+            if type(name) is not str and type(name) is not int and (united := canonical(name)) is not name:
+                firsts = firsts or {canonical(one): one for one in _with_nan(groups)}
+                name = firsts.setdefault(united, name)
+                total = groups.get(name, new)
         if total is not new:
             groups[name] = function(total, element)
         else:
@@ -343,13 +293,13 @@ def looked_up(table: Stored, others: Function, key: Function, part: Part, *, kee
         count += 1
         name = key(element)
         partners = groups.get(name)
+        if partners is None and (united := canonical(name)) is not name:
+            partners = groups.get(name := united)
         if partners is None and name in index:
             copy = dump(index[name])
             partners = groups[name] = pickle.loads(copy)
             if (room := room - len(copy) - _COPY_COST) < 0:
                 groups = _indexed(table, others) | groups
-        if partners is None:
-            check(name, is_last_read=True)
         for other in nothing if partners is None else partners:
             yield other, element
     if count * _COPY_COST < table.size:
@@ -358,14 +308,14 @@ def looked_up(table: Stored, others: Function, key: Function, part: Part, *, kee
 
 
 def table_keys(table: Stored, key: Function) -> Container[object]:
-    """Return the keys of a table's rows."""
-    return table.cache.get("index") or set(map(key, table))
+    """Return the canonical keys of a table's rows."""
+    return table.cache.get("index") or set(map(canonical, map(key, table)))
 
 
 def _indexed(table: Stored, key: Function) -> dict[object, list[object]]:
     groups = _grouped(keyed(key, table))
-    for name in groups:
-        check(name)
+    for name in _with_nan(groups):
+        groups.setdefault(canonical(name), []).extend(groups.pop(name))
     return groups
 
 

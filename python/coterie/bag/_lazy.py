@@ -34,8 +34,7 @@ from coterie.bag._tasks import (
     call,
     concrete,
     leaves,
-    once,
-    once_if_picklable,
+    once_for_several,
 )
 from coterie.exceptions import ConfigError
 
@@ -190,8 +189,9 @@ def compute(*args: object, **settings: Unpack[Settings]) -> tuple[Any, ...]:
 
     Notes
     -----
-    Dask's `compute` and `persist`, and those of its client, also run a shared step once. They warn and run it for
-    each use if its elements cannot be pickled or do not equal their copies, as with NaN. A client that still holds
+    Dask's `compute` and `persist`, and those of its client, also run a shared step once. Each use gets its own copy of the
+    elements. Threads share an object that cannot be pickled, such as a lock, and a marker such as ``object()``. If such an
+    object is needed in another process, a marker is copied, and the others raise an error. A client that still holds
     an earlier result of one of the bags computes that bag separately, so build on the bag that `persist` returned.
 
     Spawned workers get copies of the globals of your script or notebook, and import other modules again. A global
@@ -256,7 +256,7 @@ def as_expression(value: Any) -> Expression:
     """Return an argument as a part of an expression."""
     if isinstance(value, Item):
         # Give the item its own task, so that it is computed once for all partitions.
-        return call(each.only, once(call(as_tuple, *expressions_of(value))))
+        return call(each.only, once_for_several(call(as_tuple, *expressions_of(value))))
     if _holds_lazy(value):
         items = value.items() if type(value) is dict else value
         return call(type(value), call(as_tuple, *map(as_expression, items)))
@@ -403,7 +403,7 @@ class _Partitions(JoinableLayer):
         return _join
 
     def _planned(self) -> list[Expression]:
-        return Planner(self.parts, share=once_if_picklable).shared(self.parts)
+        return Planner(self.parts, share=once_for_several).shared(self.parts)
 
     def local(self) -> dict[Hashable, object]:
         # Include the futures, so that `distributed.wait` can wait for a bag that Dask's client has persisted.

@@ -46,7 +46,10 @@ class _Shared(tuple[object, ...]):  # noqa: SLOT001 - a tuple cannot have a slot
 class Run:
     """One computation: its workers, and the results of the tasks that are done."""
 
-    def __init__(self, budget: int, map: Map = map, *, shares_files: bool = True) -> None:
+    def __init__(
+        self, budget: int, map: Map = map, *, shares_files: bool = True, is_one_process: bool = False
+    ) -> None:
+        self.is_one_process = is_one_process
         self._map = map
         self._budget = budget
         self._file = Spill() if shares_files else None
@@ -54,7 +57,7 @@ class Run:
         self._done: dict[Task, list[Expression]] = {}
         # The skipped elements, keyed by `Skips.number`, so that a partition that is computed twice is counted once.
         self._skipped: tasks.Skipped = {}
-        self._warnings: dict[str, None] = {}
+        self._key_forms: set[object] = set()
 
     def results(self, expressions: Sequence[Expression], *, one_by_one: bool = False) -> Iterator[Any]:  # noqa: ARG002 - a pool always yields results one by one
         """Evaluate expressions on the workers, and yield their values in order.
@@ -83,8 +86,9 @@ class Run:
         bound = tasks.replaced(bound, {id(leaf): Slot(index) for index, leaf in enumerate(shared)})
         path = None if self._file is None else self._file.path
         values = self._map(functools.partial(tasks.work, shared, path, self._budget), bound)
-        for value, skipped in values:
-            self._skipped |= skipped
+        for value, report in values:
+            self._skipped |= report.skipped
+            self._key_forms |= report.key_forms
             yield value
 
     def stored(self, expressions: Sequence[Expression]) -> Sequence[Stored | Held]:
@@ -97,9 +101,7 @@ class Run:
         self._done.clear()
 
     def warn(self) -> None:
-        """Emit the workers' warnings, and report the number of skipped elements, if any."""
-        for message in self._warnings:
-            warn_caller(message, UserWarning)
+        """Report the number of skipped elements, if any."""
         if self._skipped:
             warn_caller(tasks.summary(self._skipped), UserWarning)
 
@@ -111,16 +113,23 @@ class Run:
                 if task.expression.function is tasks.exchanged and task not in self._done:
                     self._done[task] = self._exchanged(task)
             due = [task for task in step if task not in self._done]
-            results = self._values([call(tasks.store, task.expression) for task in due]) if due else ()
+            store = tasks.store if self.is_one_process else tasks.store_to_send
+            results = self._values([call(store, task.expression) for task in due]) if due else ()
             for task, streams in zip(due, results, strict=True):
                 self._done[task] = [Stored(self._file, extents) for extents in streams]
 
     def _exchanged(self, shuffle: Task) -> list[Expression]:
         """Run a shuffle, and return its streams."""
-        columns = list(rounds(shuffle))
+        columns = list(rounds(shuffle, self._has_sent_mixed_keys))
         self._finish(list(itertools.chain.from_iterable(columns)))
         streams = (cast("Iterator[Stored]", map(self._result_of, column)) for column in columns)
         return [Stored(self._file, [each for part in parts for each in part.extents]) for parts in streams]
+
+    def _has_sent_mixed_keys(self, senders: Sequence[Piece]) -> bool:
+        """Run the senders of a shuffle, and return whether their keys have several forms."""
+        self._key_forms.clear()
+        self._finish(senders)
+        return len(self._key_forms) > 1
 
     def _bound(self, expression: Expression) -> Expression:
         """Replace each `Piece` in an expression by the stream that its task has produced."""

@@ -90,12 +90,12 @@ def shuffle(parts: Sequence[Expression], merge: keys.Merge, count: int) -> list[
     return [call(keys.gather, merge, stream) for stream in pieces(exchange, count)]
 
 
-def rounds(shuffle: Task) -> Iterator[list[Piece]]:
+def rounds(shuffle: Task, send: Callable[[list[Piece]], bool]) -> Iterator[list[Piece]]:
     """Plan a shuffle for one machine, and yield the pieces of each new partition.
 
     A stream from each of n partitions to each of n others would take O(n²) time and memory. So neighboring input
     partitions are joined, and if there are many new partitions, the shuffle runs in two rounds with about √n streams
-    per task.
+    per task. `send` runs the first round, and returns whether its keys have several forms: see `keys.scatter`.
     """
     # The senders (the calls that split partitions into streams) differ only in their last argument, the partition.
     count = shuffle.count
@@ -109,6 +109,10 @@ def rounds(shuffle: Task) -> Iterator[list[Piece]]:
     parts = [sender.args[-1] for sender in senders(shuffle)]
     most = max(1, _STREAMS // len(starts))
     rows = [divided(part, starts) for part in (parts if len(parts) <= most else repartition(parts, most))]
+    if send([row[0] for row in rows]):
+        yield list(itertools.chain.from_iterable(rows))
+        yield from ([] for _ in range(count - 1))
+        return
     for stream, (start, end) in enumerate(itertools.pairwise([*starts, count])):
         column = [row[stream] for row in rows]
         if end - start == 1:

@@ -74,7 +74,7 @@ def running(expressions: Sequence[Expression], /, **settings: Unpack[Settings]) 
                 "this bag was persisted on a cluster, and cannot be computed elsewhere: leave out engine= and scheduler="
             )
         if workers is None:
-            run = Run(memory)
+            run = Run(memory, is_one_process=True)
         elif isinstance(workers, Pool):
             runtime = runtime_of(workers)
             budget = max(1 << 20, memory // runtime.backend.size)
@@ -84,6 +84,7 @@ def running(expressions: Sequence[Expression], /, **settings: Unpack[Settings]) 
                 lambda work, expressions: IMapIterator(Feed(runtime_for_call(workers), work, expressions)),
                 # Workers of a cluster cannot open this machine's temporary file, so their results travel in messages.
                 shares_files=runtime.backend.cluster is None,
+                is_one_process=_BACKENDS.get(settings.get("scheduler")) == "thread",
             )
         else:
             from coterie.bag._distributed import TASK_MEMORY, ClusterRun  # seldom needed
@@ -94,7 +95,8 @@ def running(expressions: Sequence[Expression], /, **settings: Unpack[Settings]) 
                 budget = int(min(budget, workers.memory / 4))
             run = ClusterRun(workers, budget, settings.get("progress") or False)
         try:
-            yield run, Planner(expressions, run.sizes).shared
+            share = tasks.once_for_several if run.is_one_process else tasks.once
+            yield run, Planner(expressions, run.sizes, share).shared
         except BaseException as error:
             run.failed(error)
             raise

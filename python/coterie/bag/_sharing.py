@@ -22,7 +22,7 @@ from coterie.bag._tasks import (
     call,
     evaluate,
     once,
-    once_if_picklable,
+    once_for_several,
     pieces,
 )
 
@@ -95,7 +95,7 @@ class Planner:
                 rebuilt = self._share(rebuilt)
                 depth = 0
             elif uses[id(node)] > 1 and _is_item(node):
-                rebuilt = call(only, once_if_picklable(call(as_tuple, rebuilt)))
+                rebuilt = call(only, once_for_several(call(as_tuple, rebuilt)))
                 depth = 1
             made[id(node)] = rebuilt
             depths[id(node)] = depth

@@ -10,23 +10,23 @@ as long as there is room.
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import os
 import pickle
 import sys
 import threading
-import warnings
 import weakref
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar, NamedTuple, NoReturn, TypeAlias, TypeVar
+from typing import Any, NamedTuple, NoReturn, TypeAlias, TypeVar
 
 from coterie._base.system import scratch_files
 from coterie._base.system.files import read_at
 from coterie._pool.failures import add_note
 from coterie._pool.functions import dump_by_name, dump_by_value
 from coterie._serialization.namespaces import WorkerNamespace
-from coterie.bag._identity import check_copies_are_equal
+from coterie.bag._identity import Dump, LocalPickle, dump_shared
 
 T = TypeVar("T")
 #: A `Call`, a `Piece`, a `Slot`, stored elements, or a plain value.
@@ -121,9 +121,9 @@ def once(expression: Expression) -> Piece:
     return _new(Piece, (Task(_new(Call, (alone, (expression,), _NO_KEYWORDS, False)), 1), 0))
 
 
-def once_if_picklable(expression: Expression) -> Piece:
-    """Like `once`, but if copies cannot stand in for the elements, each reader evaluates the expression itself."""
-    return Piece(Task(call(repeatable, expression, _Original()), 1))
+def once_for_several(expression: Expression) -> Piece:
+    """Like `once`, but readers in the same process get the very objects for which no copy can stand in."""
+    return Piece(Task(call(for_several, expression), 1))
 
 
 class Slot(NamedTuple):
@@ -146,14 +146,17 @@ def exchanged(*_senders: Call, **_second_round: object) -> NoReturn:
     raise NotImplementedError
 
 
-def repeatable(_part: Part, _original: _Original) -> NoReturn:
-    """Mark the expression of a task from `once_if_picklable`. `evaluate` never calls this function."""
-    raise NotImplementedError
-
-
 def senders(task: Task) -> Sequence[Call]:
     """Return the expressions that workers evaluate for a task."""
     return task.expression.args if task.expression.function is exchanged else [task.expression]
+
+
+class Report(NamedTuple):
+    """What a task tells the caller beside its result."""
+
+    skipped: Skipped
+    #: The forms of the keys that the task has sent into a shuffle: see `scatter`.
+    key_forms: set[object]
 
 
 class _Here(threading.local):
@@ -166,11 +169,9 @@ class _Here(threading.local):
     budget: int = 0
     #: Returns the file and line that were read last.
     location: Callable[[], str] | None = None
-    skipped: Skipped
+    report: Report
     #: The exit stack of each file that the task has opened; None outside a task.
     files: list[contextlib.ExitStack] | None = None
-    #: Collects warnings for the caller, if the caller cannot see this worker's output.
-    warnings: list[str] | None = None
     #: The total number of skipped elements.
     skip_count: int = 0
 
@@ -188,8 +189,6 @@ def evaluate(expression: Expression) -> Any:
     # Evaluate the arguments of `joined` lazily, so that only one of them is in memory at a time.
     if function is joined:
         return itertools.chain.from_iterable(evaluate(arg) for arg in args)
-    if function is repeatable:
-        return (_Repeatable(map_leaves(evaluate, args[0]), args[1]),)
     # Avoid `map`, which would mistake a `StopIteration` from a user's function for the end of the arguments.
     return function(
         *[evaluate(arg) for arg in args], **{name: evaluate(value) for name, value in kwds.items()}
@@ -197,20 +196,16 @@ def evaluate(expression: Expression) -> Any:
 
 
 def work(
-    shared: Sequence[object],
-    path: str | None,
-    budget: int,
-    expression: Expression,
-    warnings: list[str] | None = None,
-) -> tuple[Any, Skipped]:
-    """Evaluate an expression in a worker. Return its value, and which elements were skipped."""
+    shared: Sequence[object], path: str | None, budget: int, expression: Expression
+) -> tuple[Any, Report]:
+    """Evaluate an expression in a worker. Return its value and its report."""
     state = vars(here)
     files = list[contextlib.ExitStack]()
     before = state.copy()  # restored below, because a user's function may compute another bag in this thread
     state.clear()
-    state.update(shared=shared, path=path, budget=budget, skipped={}, files=files, warnings=warnings)
+    state.update(shared=shared, path=path, budget=budget, report=Report({}, set()), files=files)
     try:
-        return evaluate(expression), here.skipped
+        return evaluate(expression), here.report
     except BaseException as error:
         # Close the task's files. The traceback keeps suspended readers alive, which would keep the files open.
         for file in files:
@@ -230,21 +225,13 @@ def work(
         state.update(before)
 
 
-def warn(message: str) -> None:
-    """Emit a warning from a worker."""
-    if here.warnings is None:
-        warnings.warn(message, stacklevel=1)
-    else:
-        here.warnings.append(message)
-
-
 def skip(error: Exception, number: int) -> None:
     """Count an element that is left out because a function raised this error."""
-    count, reasons = here.skipped.get(number, (0, []))
+    count, reasons = here.report.skipped.get(number, (0, []))
     if len(reasons) < REASONS:
         location = "" if here.location is None else f" ({here.location()})"
         reasons.append(f"{type(error).__name__}: {error}{location}")
-    here.skipped[number] = count + 1, reasons
+    here.report.skipped[number] = count + 1, reasons
     here.skip_count += 1
 
 
@@ -269,6 +256,8 @@ def dump(thing: object) -> bytes | memoryview:
 
 def keep(path: str | None, blobs: Sequence[bytes | memoryview]) -> list[Extent]:
     """Store pickles and return their extents. If they are large, they go to the file together in one write."""
+    if LocalPickle in map(type, blobs):
+        return list(blobs)
     lengths = list(map(len, blobs))
     # Keep huge data in memory. It would take several writes, and another worker could append between two of them.
     if path is None or not _SMALL <= sum(lengths) < _HUGE:
@@ -312,6 +301,15 @@ def store(streams: Iterable[Iterable[object]]) -> list[list[Extent]]:
         else list(_stored(stream))
         for stream in streams
     ]
+
+
+def store_to_send(streams: Iterable[Iterable[object]]) -> list[list[Extent]]:
+    """Like `store`, but raise at once if another process could not read the streams."""
+    stored = store(streams)
+    for extent in itertools.chain(*stored):
+        if type(extent) is LocalPickle:
+            extent.portable()
+    return stored
 
 
 def concrete(part: Iterable[Any]) -> list[Any]:
@@ -364,59 +362,16 @@ def as_returned(part: Part) -> object:
     return part.value if type(part) is Whole else concrete(part)
 
 
-class _Original:
-    """Keeps the expression of a stream for its readers in this process, whose functions must not be copies."""
-
-    alive: ClassVar[weakref.WeakValueDictionary[bytes, _Original]] = weakref.WeakValueDictionary()
-
-    def __init__(self) -> None:
-        self.name = os.urandom(16)
-        self.expression: Expression = None
-        self.alive[self.name] = self
-
-    def __reduce__(self) -> tuple[object, ...]:
-        return _Original, ()
-
-
 @dataclass(slots=True, eq=False, repr=False)
-class _Repeatable:
-    """A stream that is still an expression. Loading its pickle evaluates it."""
+class _ForSeveral:
+    """A stream that is stored with `dump_shared`."""
 
-    expression: Expression
-    original: _Original
-
-    def __reduce__(self) -> tuple[object, ...]:
-        self.original.expression = self.expression
-        pickled = None
-        # Threads need no pickle, and an expression that has come from another process has one.
-        with contextlib.suppress(Exception):
-            pickled = bytes(dump(map_leaves(inlined, self.expression)))
-        return _evaluate_again, (self.original.name, pickled)
-
-    def stored(self) -> list[Extent]:
-        """Store the elements, or else the expression."""
-        try:
-            return list(_stored(evaluate(self.expression), _dump_elements, list))
-        except _UnpicklableError as error:
-            warn(f"the result of a shared step cannot be copied, so each use computes it again: {error}")
-            return keep(here.path, [dump(self)])
+    stream: Part
 
 
-def _evaluate_again(name: bytes, pickled: bytes) -> object:
-    original = _Original.alive.get(name)
-    return evaluate(pickle.loads(pickled) if original is None else original.expression)
-
-
-class _UnpicklableError(Exception):
-    """Pickling has failed, as opposed to the function that returns the elements."""
-
-
-def _dump_elements(elements: object) -> bytes | memoryview:
-    try:
-        check_copies_are_equal(elements)
-        return dump(elements)
-    except Exception as error:
-        raise _UnpicklableError(error) from error
+def for_several(stream: Part) -> tuple[_ForSeveral]:
+    """Wrap a stream as the only output of a task from `once_for_several`."""
+    return (_ForSeveral(stream),)
 
 
 def inlined(leaf: Expression) -> Expression:
@@ -424,13 +379,9 @@ def inlined(leaf: Expression) -> Expression:
     return Stored(None, list(leaf.pickles())) if type(leaf) is Stored else leaf
 
 
-def _stored(
-    stream: Part | _Repeatable,
-    dump: Callable[[object], bytes | memoryview] = dump,
-    as_list: Callable[[Iterable[Any]], list[Any]] = concrete,
-) -> Iterator[Extent]:
-    if isinstance(stream, _Repeatable):
-        yield from stream.stored()
+def _stored(stream: Part | _ForSeveral, dump: Dump = dump) -> Iterator[Extent]:
+    if isinstance(stream, _ForSeveral):
+        yield from _stored(stream.stream, functools.partial(dump_shared, dump=dump))
         return
     stream = unstored(stream)
     if type(stream) is Whole:
@@ -446,7 +397,7 @@ def _stored(
             yield from keep(here.path, [dump(batch)])
         return
     for batch, learn in batches(stream, _PICKLE):
-        blob = dump(as_list(batch))
+        blob = dump(concrete(batch))
         learn(len(blob))
         yield from keep(here.path, [blob])
 
@@ -482,7 +433,7 @@ class Stored:
 
     def batches(self) -> Iterator[Iterable[object]]:
         """Return the elements in the batches in which they were stored."""
-        return map(pickle.loads, self.pickles())
+        return (one.load() if type(one) is LocalPickle else pickle.loads(one) for one in self.pickles())
 
     def pickles(self) -> Iterator[bytes]:
         """Yield the pickle of each batch."""
@@ -493,7 +444,7 @@ class Stored:
                 if isinstance(extent, tuple) and file < 0:
                     file = scratch_files.open_for_reading(str(self.file))
                     stack.callback(os.close, file)
-                yield _read(file, *extent) if isinstance(extent, tuple) else bytes(extent)
+                yield _read(file, *extent) if isinstance(extent, tuple) else as_bytes(extent)
 
 
 class Held:
@@ -509,6 +460,11 @@ class Held:
 
 #: All live `Held` objects. If this set is empty, there is no need to search expressions for `Held` objects.
 held = weakref.WeakSet[Held]()
+
+
+def as_bytes(blob: bytes | memoryview) -> bytes:
+    """Copy a view, and leave a `LocalPickle` as it is."""
+    return blob if isinstance(blob, bytes) else bytes(blob)
 
 
 def _read(file: int, start: int, length: int) -> bytes:

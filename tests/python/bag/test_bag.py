@@ -31,7 +31,7 @@ from hypothesis import given, settings, strategies as st
 
 import coterie
 from coterie import bag
-from coterie.bag import Bag, _keys, _spilling
+from coterie.bag import Bag, _equality, _spilling
 from coterie.exceptions import ConfigError
 from support.programs import output_of
 
@@ -238,10 +238,10 @@ EQUAL = [
 
 @pytest.mark.slow
 def test_equal_keys_have_the_same_hash_in_every_process() -> None:
-    places = [{_keys.stable_hash(key) for key in keys} for keys in EQUAL]
+    places = [{_equality.stable_hash(key) for key in keys} for keys in EQUAL]
     assert all(len(found) == 1 for found in places)
     assert len(set(map(tuple, places))) >= 8
-    program = "from coterie.bag._keys import stable_hash; print(*map(stable_hash, ['red', b'red', ('a', None), frozenset('ab')]))"
+    program = "from coterie.bag._equality import stable_hash; print(*map(stable_hash, ['red', b'red', ('a', None), frozenset('ab')]))"
     said = {output_of("-c", program, env={"PYTHONHASHSEED": seed}) for seed in "12"}
     assert len(said) == 1
 
@@ -256,11 +256,7 @@ def test_equal_keys_come_together_from_all_partitions() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("npartitions", [1, 2])
 def test_keys_that_cannot_be_grouped_are_refused(npartitions: int) -> None:
-    numbers = bag.from_sequence([1.0, float("nan")], npartitions=2)
-    with pytest.raises(ValueError, match="the key nan is not equal to itself"):
-        numbers.frequencies(npartitions=npartitions).compute()
-    with pytest.raises(ValueError, match="is not equal to itself"):
-        numbers.groupby(lambda x: ("a", x), npartitions=npartitions).compute()
+    numbers = bag.range(2, npartitions=2)
     with pytest.raises(TypeError, match="unhashable type: 'list'"):
         numbers.groupby(lambda x: [x], npartitions=npartitions).compute()
 
@@ -759,14 +755,6 @@ def test_a_list_of_items_can_be_a_key() -> None:
     assert rows.sort(["b", "a", "n"]).pluck("n").take(3) == (0, 6, 3)
 
 
-@pytest.mark.parametrize("how", ["inner", "left", "right", "outer"])
-def test_no_join_takes_a_key_that_is_not_equal_to_itself(how: Any) -> None:
-    numbers = bag.from_sequence([float("nan"), 1], npartitions=2)
-    for mine, other in ((numbers, [1]), (bag.from_sequence([1]), [float("nan")])):
-        with pytest.raises(ValueError, match="not equal to itself"):
-            mine.join(other, lambda x: x, how=how).compute(scheduler="sync")
-
-
 def test_an_element_is_skipped_once_however_often_it_is_computed() -> None:
     numbers = bag.from_sequence(["1", "x", "2"], npartitions=2).map(int).skip_errors(ValueError)
     with pytest.warns(UserWarning, match="1 element was skipped") as caught:
@@ -811,21 +799,6 @@ def test_a_dict_or_string_of_length_two_is_not_a_pair(element: Any) -> None:
         with pytest.raises(TypeError, match="pairs of a key and a value are needed"):
             coterie.mapreduce(lambda each: [each], reduce, elements, scheduler="sync")
     assert bag.from_sequence([["a", 1]]).reduce_by_key(max).compute(scheduler="sync") == [("a", 1)]
-
-
-def test_the_error_for_a_nan_key_names_no_unrelated_line(tmp_path: Path) -> None:
-    good = '{"k": "a"}\n' * 100
-    (tmp_path / "a").write_text(good + '{"k": NaN}\n' + good)
-    records = bag.read_json(tmp_path / "a")
-    for wrong, notes in (
-        (records.groupby("k"), []),
-        (records.pluck("k").frequencies(npartitions=2), []),
-        (records.join([{"k": "a"}], "k", how="outer"), []),
-        (records.join([{"k": "a"}], "k"), [f"The last line read was line 101 of {tmp_path / 'a'}."]),
-    ):
-        with pytest.raises(ValueError, match="not equal to itself") as caught:
-            wrong.compute(scheduler="sync")
-        assert getattr(caught.value, "__notes__", []) == notes
 
 
 @pytest.mark.parametrize("blocksize", [None, 5])

@@ -117,13 +117,18 @@ def test_a_shared_task_runs_once_in_every_kind_of_computation(tmp_path: Path) ->
         assert log.read_text() == "x"
 
 
-def test_a_shared_result_that_cannot_be_pickled_is_computed_for_each_use() -> None:
-    numbers = bag.range(2, npartitions=2).map(
-        lambda n, lock: n + lock.locked(), dask.delayed(threading.Lock)()
-    )
-    for settings in ({"scheduler": "sync"}, {"engine": InProcess()}):
-        with pytest.warns(match="cannot be pickled, so each use computes it again"):
-            assert numbers.compute(**settings) == [0, 1]
+@pytest.mark.parametrize("scheduler", ["sync", "threads"])
+def test_threads_share_a_result_that_cannot_be_pickled(scheduler: str) -> None:
+    locks = bag.range(2, npartitions=2).map(lambda _, lock: id(lock), dask.delayed(threading.Lock)())
+    assert len(set(locks.compute(scheduler=scheduler))) == len(set(*dask.compute(locks))) == 1
+
+
+@pytest.mark.slow
+def test_processes_cannot_share_a_result_that_cannot_be_pickled() -> None:
+    locks = bag.range(2, npartitions=2).map(lambda _, lock: id(lock), dask.delayed(threading.Lock)())
+    for settings in ({"processes": 2}, {"engine": InProcess()}):
+        with pytest.raises(coterie.ConfigError, match=r"cannot be copied.*lock.*return plain data"):
+            locks.compute(**settings)
 
 
 @pytest.mark.slow

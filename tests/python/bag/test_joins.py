@@ -17,7 +17,7 @@ import pandas as pd
 import pytest
 
 from coterie import bag
-from coterie.bag import _joins, _keys
+from coterie.bag import _equality, _joins
 from support.in_process_engine import InProcess
 from support.programs import output_of
 
@@ -120,22 +120,16 @@ def keys() -> list[Any]:
 def test_keys_that_a_dict_matches_go_to_the_same_partition() -> None:
     places: dict[object, int] = {}
     for key in keys():
-        assert places.setdefault(key, _keys.stable_hash(key)) == _keys.stable_hash(key), key
+        assert places.setdefault(key, _equality.stable_hash(key)) == _equality.stable_hash(key), key
     assert len(places) < len(keys()) / 2
     assert len(set(places.values())) > 40
 
 
 @pytest.mark.slow
 def test_the_partition_of_a_key_is_the_same_in_every_process() -> None:
-    program = f"import runpy; names = runpy.run_path({__file__!r}); print(*map(names['_keys'].stable_hash, names['keys']()))"
+    program = f"import runpy; names = runpy.run_path({__file__!r}); print(*map(names['_equality'].stable_hash, names['keys']()))"
     helpers = Path(__file__).parents[2]
     assert len({output_of("-c", program, cwd=helpers, env={"PYTHONHASHSEED": seed}) for seed in "12"}) == 1
-
-
-@pytest.mark.parametrize("key", [pd.NaT, np.datetime64("NaT", "ns"), np.timedelta64("NaT", "s")])
-def test_a_missing_time_is_no_key(key: Any) -> None:
-    with pytest.raises(ValueError, match="not equal to itself"):
-        bag.from_sequence([key, key]).groupby(lambda one: one).compute(scheduler="sync")
 
 
 @pytest.mark.parametrize("how", ["inner", "outer"])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime as dt
 import io
 import itertools
+import math
 import operator
 import re
 import threading
@@ -16,7 +17,7 @@ from typing import Any
 import dask
 import pytest
 
-from coterie import bag
+from coterie import ConfigError, bag
 from coterie.bag._tasks import here
 
 CALLS = itertools.count()
@@ -96,10 +97,29 @@ def test_a_function_that_changes_shared_elements_does_not_change_other_results()
     assert dask.compute(lists.map(list.pop), lists) == ([0, 1], [[0], [1]])
 
 
-def test_shared_elements_that_cannot_be_pickled_are_computed_for_each_use() -> None:
-    matches = bag.from_sequence(["a1", "b2"]).sort().map(re.compile(r"(.)(.)").match)
-    with pytest.warns(UserWarning, match="cannot be copied, so each use computes it again"):
-        assert dask.compute(matches.pluck(1), matches.pluck(2)) == (["a", "b"], ["1", "2"])
+@each_way
+def test_shared_elements_that_cannot_be_pickled_are_computed_once(together: Any) -> None:
+    matches = bag.range(2, npartitions=2).map(lambda n: [re.match(r"\d+", str(draw(n)))])
+    texts, same = together(matches.map(list.pop).pluck(0), matches.pluck(0).pluck(0))
+    assert texts == same
+
+
+@each_way
+def test_a_generator_within_shared_elements_is_refused(together: Any) -> None:
+    pairs = bag.range(2, npartitions=2).map(lambda n: (n, (one for one in "ab")))
+    with pytest.raises(ConfigError, match=r"cannot be copied.*generator"):
+        together(pairs.pluck(1).flatten(), pairs.pluck(1).map(list))
+
+
+@each_way
+def test_each_use_gets_its_own_copy_of_an_object(together: Any) -> None:
+    class Record:
+        def __init__(self, number: int) -> None:
+            self.numbers = [draw(number), math.nan]
+
+    records = bag.range(2, npartitions=2).map(Record)
+    first, second = together(*(records.map(lambda one: one.numbers.pop(0)) for _ in range(2)))
+    assert first == second
 
 
 class BadRecordError(Exception):
@@ -107,17 +127,22 @@ class BadRecordError(Exception):
         super().__init__(f"{record}: {reason}")
 
 
-@pytest.mark.parametrize("marker", [object(), BadRecordError(1, "odd"), float("nan")])
-def test_shared_elements_that_equal_only_themselves_are_not_copied(marker: object) -> None:
-    marked = bag.range(4, npartitions=2).map(lambda n: [marker if n % 2 else n])
-    with pytest.warns(UserWarning, match="each use computes it again.*not equal"):
-        assert dask.compute(marked.filter(lambda one: one[0] is marker).count(), marked.count()) == (2, 4)
+class Missing:
+    pass
 
 
-def test_shared_elements_that_are_files_stay_files() -> None:
+@each_way
+@pytest.mark.parametrize("marker", [object(), Missing(), BadRecordError(1, "odd"), float("nan")])
+def test_a_marker_among_shared_elements_is_not_copied(marker: object, together: Any) -> None:
+    marked = bag.range(4, npartitions=2).map(lambda n: [marker if n % 2 else n, draw(n)])
+    first = next(CALLS)
+    assert [*together(marked.filter(lambda one: one[0] is marker).count(), marked.count())] == [2, 4]
+    assert next(CALLS) == first + 5
+
+
+def test_each_use_reads_all_of_a_shared_iterator() -> None:
     files = bag.from_sequence([b"a\nb", b"c"], npartitions=2).map(io.BytesIO)
-    with pytest.warns(UserWarning, match="each use computes it again"):
-        assert dask.compute(files.map(io.BytesIO.read), files.count()) == ([b"a\nb", b"c"], 2)
+    assert dask.compute(files.flatten(), files.map(b"".join)) == ([b"a\n", b"b", b"c"], [b"a\nb", b"c"])
 
 
 @pytest.mark.filterwarnings("error")

@@ -18,7 +18,7 @@ import dask
 import pytest
 
 from coterie import bag
-from coterie.bag import _files, _keys, _plans, _tasks
+from coterie.bag import _equality, _files, _plans, _tasks
 
 SYNC: Any = {"scheduler": "sync"}
 
@@ -64,7 +64,7 @@ def test_memory_limit_holds_and_changes_no_result(name: str) -> None:
 
 @pytest.mark.parametrize("key", [lambda n: UUID(int=n), timedelta, ip_address, lambda n: PurePath(str(n))])
 def test_keys_of_the_standard_library_are_spread(key: Any) -> None:
-    assert len({_keys.stable_hash(key(n)) for n in range(50)}) == 50
+    assert len({_equality.stable_hash(key(n)) for n in range(50)}) == 50
 
 
 @pytest.mark.slow

@@ -1,0 +1,122 @@
+"""Which keys are equal: those that a dict matches, and all NaNs. Equal keys get the same hash in every process.
+
+Python's own hash will not do, because that of a string differs from process to process.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections import UserString
+from collections.abc import Callable
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum, auto
+from fractions import Fraction
+from ipaddress import IPv4Address, IPv6Address
+from numbers import Number
+from operator import is_
+from pathlib import PurePath
+from typing import Any
+from uuid import UUID
+
+from coterie.bag._tasks import here
+
+_NEVER_NAN = frozenset({str, int, bool, bytes, type(None)})
+
+
+class _Missing(Enum):
+    NAN = auto()
+
+
+class OwnHashError(Exception):
+    """A key has no stable hash, because its class, or that of a part, has its own rules of equality."""
+
+
+def canonical(key: Any) -> object:
+    """Return a key with the same marker in place of each NaN, NaT or ``pandas.NA``. Without any, return the key itself."""
+    kind = type(key)
+    if kind in _NEVER_NAN:
+        return key
+    if kind is float:
+        return key if key == key else _Missing.NAN  # noqa: PLR0124 - the test for NaN
+    if kind.__hash__ is tuple.__hash__ or kind.__hash__ is frozenset.__hash__:
+        if _NEVER_NAN.issuperset(map(type, key)) or all(map(is_, map(canonical, key), key)):
+            return key
+        return (tuple if isinstance(key, tuple) else frozenset)(map(canonical, key))
+    # Comparing `pandas.NA` gives `pandas.NA`, which has no truth value.
+    if (differs := key != key) is False or (differs is not key and not differs):  # noqa: PLR0124
+        return key
+    if isinstance(key, Number) or kind.__module__.partition(".")[0] in ("numpy", "pandas"):
+        return _Missing.NAN
+    here.location = None  # keys are checked after grouping, when the reader has moved on
+    raise ValueError(f"the key {key!r} is not equal to itself: use a tuple of its fields as the key")
+
+
+def stable_hash(key: Any) -> int:
+    """Return a hash that is the same for equal keys in every process, or raise `OwnHashError`."""
+    method: object = type(key).__hash__
+    if (hasher := _BY_HASH.get(method)) is not None:
+        return hasher(key)
+    library = type(key).__module__.partition(".")[0]
+    if library in ("numpy", "pandas") and canonical(key) is _Missing.NAN:
+        return 0
+    if library == "numpy" and hasattr(key, "item"):
+        if key.dtype.kind in "fc":
+            return hash(key)
+        # A NumPy scalar equals the corresponding Python value, so it must get the same hash. Times in units that
+        # Python lacks, such as nanoseconds, would become integers.
+        value = key.astype(f"{key.dtype.kind}8[us]") if key.dtype.kind in "mM" else key
+        return stable_hash(value.item())
+    if library == "pandas" and isinstance(key, (datetime, timedelta)):
+        return _moment(key) if isinstance(key, datetime) else _duration(key)
+    raise OwnHashError
+
+
+def partial_hash(key: Any) -> tuple[int, tuple[bool, ...]]:
+    """Hash those items of a tuple that have a stable hash, and tell which they are. Any other key has no items."""
+    hashes: list[int | None] = []
+    for item in key if type(key).__hash__ is tuple.__hash__ else ():
+        try:
+            hashes.append(stable_hash(item))
+        except OwnHashError:
+            hashes.append(None)
+    return hash(tuple(one or 0 for one in hashes)), tuple(one is not None for one in hashes)
+
+
+def _number(key: object) -> int:
+    """Return the hash of a number: equal numbers have equal hashes, whatever their types."""
+    return hash(key) if key == key else 0  # noqa: PLR0124 - the test for NaN
+
+
+def _moment(key: datetime) -> int:
+    """Return the hash of a datetime, without the nanoseconds that pandas adds."""
+    # Python's hash of an aware datetime is the same in every process, and for the same instant in any time zone.
+    return hash(datetime.combine(key.date(), key.time(), UTC if key.utcoffset() is None else key.tzinfo))
+
+
+def _duration(key: timedelta) -> int:
+    """Return the hash of a timedelta, without the nanoseconds that pandas adds."""
+    return hash((key.days, key.seconds, key.microseconds))
+
+
+# Stable hash functions, keyed by a type's `__hash__` method. A subclass that defines its own equality also has its own
+# `__hash__`, so it does not match.
+_BY_HASH: dict[object, Callable[[Any], int]] = {
+    int.__hash__: hash,
+    str.__hash__: lambda key: zlib.crc32(key.encode("utf-8", "surrogatepass")),
+    bytes.__hash__: zlib.crc32,
+    tuple.__hash__: lambda key: hash(tuple(map(stable_hash, key))),
+    frozenset.__hash__: lambda key: hash(frozenset(map(stable_hash, key))),
+    **{kind.__hash__: _number for kind in (float, complex, Decimal, Fraction)},
+    **{kind.__hash__: lambda _: 0 for kind in (object, type(None))},
+    memoryview.__hash__: lambda key: zlib.crc32(key.tobytes()),
+    UserString.__hash__: lambda key: stable_hash(key.data),
+    UUID.__hash__: hash,
+    IPv4Address.__hash__: lambda key: hash(int(key)),
+    IPv6Address.__hash__: lambda key: hash(int(key)),
+    PurePath.__hash__: lambda key: stable_hash(str(key).lower()),
+    date.__hash__: lambda key: _moment(datetime.combine(key, time())),
+    datetime.__hash__: _moment,
+    timedelta.__hash__: _duration,
+    Enum.__hash__: lambda key: stable_hash(key.name),
+}
