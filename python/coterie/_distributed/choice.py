@@ -27,7 +27,8 @@ if TYPE_CHECKING:
 
 #: Dask's names for its local schedulers. The schedulers in `ALONE` use only the calling thread.
 ALONE = ("sync", "synchronous", "single-threaded")
-LOCAL = (*ALONE, "threads", "threading", "processes", "multiprocessing")
+PROCESSES = ("processes", "multiprocessing")
+LOCAL = (*ALONE, "threads", "threading", *PROCESSES)
 
 _T = TypeVar("_T")
 _mentioned_clients: weakref.WeakSet[object] = weakref.WeakSet()

@@ -10,13 +10,14 @@ import collections
 import functools
 import uuid
 from abc import abstractmethod
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence, Set as AbstractSet
 from typing import Any
 
 from coterie._base.borrowed import dask as borrowed_dask
 from coterie._distributed.layers import Layer
 
 #: Takes the layers of a request by name. Yields the names of each group, and the layer that takes over their keys.
+#: A group may include layers of Dask itself.
 Join = Callable[[Mapping[str, Any], "Needs"], Iterable[tuple[list[str], Layer]]]
 
 
@@ -46,6 +47,15 @@ class Needs:
     def are_needed(self, keys: Sequence[Hashable]) -> bool:
         """Whether the request returns or uses the values of all these keys."""
         return self.are_results(keys) or self._needed.issuperset(keys)
+
+    def layers_among(self, names: AbstractSet[str]) -> set[str]:
+        """Return those of these layers that the request's graphs have."""
+        return {name for graph, _ in self._graphs for name in graph.layers.keys() & names}
+
+    def used_outside(self, names: AbstractSet[str]) -> set[str]:
+        """Return those of these layers that the request returns, or that its other layers use."""
+        users = (pair for graph, _ in self._graphs for pair in graph.dependents.items())
+        return {name for name, own in users if name in names and (not own or own - names)}
 
     @functools.cached_property
     def _needed(self) -> set[Hashable]:
@@ -83,7 +93,7 @@ def _join_all(expressions: Sequence[object]) -> None:
     joints: dict[str, tuple[str, object]] = {}
     for join, members in kinds.items():
         for names, joint in join(members, needs):
-            joint.replaces = {name: members[name] for name in names}
+            joint.replaces = {name: members[name] for name in names if name in members}
             old = [successors.get(name, name) for name in names]
             joints |= dict.fromkeys(old, (f"coterie-request-{uuid.uuid4()}", borrowed_dask.layer_of(joint)))
     for expression in expressions if joints else ():

@@ -280,18 +280,10 @@ class Array(BaseArray):
         - Grouped sliding windows, as in xarray's ``rolling(...).construct(...).groupby(...)``.
         - Results that run on Dask and use a shifted view, or several Coterie arrays with the same source.
 
-        Your own function normally runs once for each chunk that a computation needs. On Python objects and on
-        blocks of unknown length, it runs for all chunks. If its results vary from call to call, persist its array,
-        because it can run again in these cases:
-
-        - There are several computations. Each pickled array has its own, and so does each argument of a delayed
-          function. A histogram without `range` has two.
-        - The function computes the input of grouped sliding windows, or an argument of `piecewise`, `fft_wrap` or
-          `from_array`.
-        - It is part of a Dask array ``d``, and Dask computes both ``d`` and a Coterie array that is made from
-          ``d``.
-        - It is part of several Dask arrays, of which only some have unknown lengths.
-        - Dask computes several arrays that come from the function separately. You then get a warning.
+        Your own function runs once for each chunk that a computation needs, also if Dask's arrays take part. On
+        Python objects and on blocks of unknown length, it runs for all chunks. Each computation calls it again, so
+        persist its array if its results vary. As in Dask, a data frame, a pickled array and each argument of a delayed
+        function are computations of their own. A histogram without `range` has two.
         """
         return running.persist(self, **settings)[0]
 

@@ -22,7 +22,6 @@ import coterie.array as da
 from coterie.array._core import calls, spilling
 from coterie.array._core.context import ComputeContext, active_context
 from coterie.array._core.threads import inside
-from coterie.array._dask import requests as dask_requests
 from coterie.array._runtime import running
 from coterie.array._sources import stored
 from support.arrays.counted_source import Counted
@@ -335,6 +334,7 @@ def noise(shape):
         lambda x: da.reduction(x, np.sum, lambda a, **rest: noise(a.sum(**rest).shape), axis=1),
         lambda x: da.reductions.cumreduction(lambda a, axis: noise(a.shape), None, 0, x, 0),
         lambda x: da.pad(x, 2, lambda line, *_: np.copyto(line, noise(line.shape))),
+        lambda x: da.piecewise(x, [x > 0], [lambda a: noise(a.shape)]),
         lambda x: da.apply_along_axis(lambda line: noise(line.shape), 0, x),
         lambda x: da.frompyfunc(lambda _: noise(1)[0], 1, 1)(x).astype(float),
         lambda x: x.map_overlap(lambda a: noise(a.shape), 1, "none"),
@@ -347,6 +347,13 @@ def test_the_function_that_a_routine_takes_runs_once(call, compute):
     np.testing.assert_array_equal(selected, everything[everything > 0.5])
 
 
+def test_the_input_of_grouped_windows_is_computed_once():
+    function, x = varying((40,))
+    series = xr.DataArray(x, {"group": ("time", np.arange(40) % 7)}, "time")
+    series.rolling(time=5).construct("window").groupby("group").mean(...).compute()
+    assert set(function.calls.values()) == {1}
+
+
 THROUGH_DASK = {
     "xarray": lambda x, y: [one.values for one in dask.compute(xr.DataArray(x), xr.DataArray(y))],
     "a Dask array": lambda x, y: dask.compute(x, dask.array.map_blocks(np.copy, y, dtype=bool)),
@@ -354,7 +361,6 @@ THROUGH_DASK = {
     "delayed chunks": lambda x, y: map(
         np.concatenate, dask.compute([*x.to_delayed().flat], [*y.to_delayed()])
     ),
-    "processes": lambda x, y: dask.compute(x, y, scheduler="processes", num_workers=1),
     "a delayed list": lambda x, y: dask.delayed([x, y]).compute(),
     "a delayed dict": lambda x, y: dask.delayed({"x": x, "y": y}).compute().values(),
     "no optimization": lambda x, y: dask.compute(x, y, optimize_graph=False),
@@ -362,9 +368,7 @@ THROUGH_DASK = {
 }
 
 
-@pytest.mark.parametrize(
-    "way", [pytest.param(one, marks=[pytest.mark.slow] * (one == "processes")) for one in THROUGH_DASK]
-)
+@pytest.mark.parametrize("way", THROUGH_DASK)
 def test_arrays_in_one_graph_of_dask_share_a_function(way):
     function, x = varying()
     rows, labels = THROUGH_DASK[way](x, x[:, 0] > 0.5)
@@ -455,24 +459,8 @@ def test_dask_reads_a_source_once_for_several_results():
 
 def test_dask_computes_no_chunks_that_its_request_does_not_need():
     function, x = varying()
-    with pytest.warns(RuntimeWarning, match="separately.*persist"):
-        dask.array.stack([x, -x])[:, 0].compute()
-    assert list(function.calls) == [(0, 0)]
-
-
-def test_large_arrays_that_dask_processes_further_still_stream(monkeypatch):
-    monkeypatch.setattr(dask_requests, "WHOLE_MAX", 100)
-    function, x = varying()
-    with pytest.warns(RuntimeWarning, match="separately.*persist"):
-        dask.array.stack([x, -x]).compute()
-    assert set(function.calls.values()) == {2}
-
-
-def test_a_function_that_is_also_needed_through_a_dask_array_warns():
-    _, x = varying()
-    theirs = dask.array.map_blocks(np.copy, x, dtype=x.dtype)
-    with pytest.warns(RuntimeWarning, match="separately.*persist"):
-        da.compute(x, theirs)
+    dask.array.stack([x, -x])[:, 0].compute()
+    assert function.calls == {(0, 0): 1}
 
 
 def test_a_memory_limit_in_dask_moves_results_to_files_and_raises_no_error():

@@ -38,6 +38,7 @@ from coterie._base.borrowed import (
 from coterie._distributed.scope import is_instance
 from coterie.array._core.validation import is_from
 from coterie.array._sources import stored
+from coterie.exceptions import ConfigError
 
 # ── Releases ──
 
@@ -51,40 +52,54 @@ from coterie.array._sources import stored
     ],
     ids=["from Dask", "to Dask", "flox"],
 )
-@pytest.mark.parametrize("version", ["0.1.0", "2099.1.0.dev3"])
-def test_a_release_that_was_not_tested_gets_a_warning(name, library, use, version, monkeypatch) -> None:
-    monkeypatch.setattr(library, "__version__", version)
+@pytest.mark.filterwarnings("error")
+def test_only_a_release_that_is_too_old_gets_a_warning(name, library, use, monkeypatch) -> None:
     monkeypatch.setattr(borrowed, "wrap", lambda *_, **__: None)
+    monkeypatch.setattr(library, "__version__", "2099.1.0.dev3")
     borrowed_dask.check_release.cache_clear()
-    with pytest.warns(UserWarning, match=f"not tested with {name} {re.escape(version)}, only with"):
+    use()
+    monkeypatch.setattr(library, "__version__", "0.1.0")
+    borrowed_dask.check_release.cache_clear()
+    with pytest.warns(UserWarning, match=rf"not tested with {name} 0\.1\.0, only with"):
         use()
+
+
+@pytest.mark.parametrize(
+    ("path", "wrap"),
+    [
+        ("dask.base.collections_to_expr", lambda: borrowed_dask.wrap_gathering(print, print)),
+        ("dask.local.get_async", lambda: borrowed_dask.wrap_scheduling(print)),
+    ],
+)
+def test_a_missing_function_of_dask_is_an_error(path, wrap, monkeypatch) -> None:
+    monkeypatch.delattr(path)
+    borrowed_dask._require.cache_clear()
+    with pytest.raises(ConfigError, match=f"lacks .*{path.rpartition('.')[2]}.*Upgrade Coterie"):
+        wrap()
 
 
 @pytest.mark.filterwarnings("error")
 def test_work_that_dask_does_not_run_ignores_its_release(monkeypatch) -> None:
-    monkeypatch.setattr(dask, "__version__", "2099.1.0")
+    monkeypatch.setattr(dask, "__version__", "0.1.0")
     borrowed_dask.check_release.cache_clear()
     assert xr.DataArray(da.arange(4, chunks=2)).sum().compute() == 6
 
 
-def test_an_xarray_that_was_not_tested_gets_a_warning(monkeypatch) -> None:
-    monkeypatch.setattr(xr, "__version__", "2099.1.0.dev3")
+def test_an_xarray_that_is_too_old_gets_a_warning(monkeypatch) -> None:
+    monkeypatch.setattr(xr, "__version__", "2020.1.0")
     monkeypatch.setattr(borrowed, "wrap", lambda *_: None)
-    with pytest.warns(UserWarning, match=r"not tested with xarray 2099\.1"):
+    with pytest.warns(UserWarning, match=r"not tested with xarray 2020\.1"):
         borrowed_xarray.wrap_functions(dict.fromkeys(borrowed_xarray.wrapped_functions().values(), print))
 
 
 @pytest.mark.parametrize(
     ("name", "module"), [("dask", borrowed_dask), ("flox", borrowed_flox), ("xarray", borrowed_xarray)]
 )
-def test_the_tested_releases_reach_from_the_lowest_requirement_to_the_pin(name, module) -> None:
+def test_the_oldest_supported_release_is_the_lowest_requirement(name, module) -> None:
     root = Path(__file__).parents[3]
     groups = tomllib.loads((root / "pyproject.toml").read_text(encoding="utf-8"))["dependency-groups"]
     lowest = re.search(rf"'{name}(\[array])?>=([\d.]+)", str(groups))[2]
-    pins = re.findall(
-        rf"^{name}==(\S+)", (root / "constraints.txt").read_text(encoding="utf-8"), re.MULTILINE
-    )
-    assert (borrowed.release_of(lowest), max(map(borrowed.release_of, pins))) == module.TESTED
+    assert borrowed.release_of(lowest) == module.OLDEST
 
 
 # ── Dask ──

@@ -187,19 +187,19 @@ class TestTheFile:
         check("a mask", x, drawn() * 2)
         assert not files
 
-    def test_is_left_out_with_a_warning_if_the_disk_is_too_small(self, monkeypatch):
+    def test_raises_if_the_disk_is_too_small(self, monkeypatch):
         monkeypatch.setattr(shutil, "disk_usage", lambda _: mock.Mock(free=100))
-        with pytest.warns(RuntimeWarning, match="more than once.*TMPDIR"):
+        with pytest.raises(MemoryError, match=r"MB free.*TMPDIR"):
             check("a mask", copied(drawn()), drawn())
 
-    def test_is_left_out_with_a_warning_if_the_disk_fills_up(self, monkeypatch):
+    def test_raises_if_the_disk_fills_up(self, monkeypatch):
         monkeypatch.setattr(scratch_files, "append", mock.Mock(side_effect=OSError(errno.ENOSPC, "full")))
-        with pytest.warns(RuntimeWarning, match="full.*TMPDIR"):
+        with pytest.raises(MemoryError, match=r"full.*TMPDIR"):
             check("a mask", copied(drawn()), drawn())
 
-    def test_is_left_out_with_a_warning_if_its_directory_is_missing(self, monkeypatch, tmp_path):
+    def test_raises_if_its_directory_is_missing(self, monkeypatch, tmp_path):
         monkeypatch.setenv("TMPDIR", str(tmp_path / "absent"))
-        with pytest.warns(RuntimeWarning, match="absent.*TMPDIR"):
+        with pytest.raises(MemoryError, match=r"absent.*TMPDIR"):
             check("a mask", copied(drawn()), drawn())
 
 

@@ -1,8 +1,7 @@
 """The private interfaces of other libraries that Coterie uses, with one module for each library.
 
 A new release of a library may change any of them. The files `test_*private_interfaces.py` below `tests` have a test for each, so a
-failure names what has changed. When they pass with a new release, raise `TESTED` in the library's module. Importing a
-module here imports no optional library.
+failure names what has changed. Importing a module here imports no optional library.
 """
 
 from __future__ import annotations
@@ -24,16 +23,14 @@ def release_of(version: str) -> Release:
     return tuple(map(int, re.findall(r"\d+", version)[:2]))
 
 
-def check_release(library: str, version: str, tested: tuple[Release, Release], risk: str) -> None:
-    """Warn of a risk if a version is outside the tested range."""
-    if tested[0] <= release_of(version) <= tested[1]:
-        return
-    first, last = (".".join(map(str, release)) for release in tested)
-    warnings.warn(
-        f"Coterie is not tested with {library} {version}, only with {first} to {last}. {risk}. "
-        f"Upgrade Coterie, or install a tested {library}",
-        stacklevel=1,
-    )
+def check_release(library: str, version: str, oldest: Release, risk: str) -> None:
+    """Warn of a risk if a version is older than all tested ones."""
+    if release_of(version) < oldest:
+        warnings.warn(
+            f"Coterie is not tested with {library} {version}, only with {'.'.join(map(str, oldest))} and later. "
+            f"{risk}. Upgrade {library}",
+            stacklevel=1,
+        )
 
 
 def is_missing(path: str) -> bool:

@@ -12,9 +12,10 @@ from types import FrameType
 from typing import Any
 
 from coterie._base import borrowed
+from coterie.exceptions import ConfigError
 
-#: The first and the last tested release, as year and month. `distributed` always has the same version as Dask.
-TESTED = (2026, 3), (2026, 11)
+#: The oldest supported release, as year and month. `distributed` always has the same version as Dask.
+OLDEST = 2026, 3
 
 #: Dask stores an active callback as a tuple of five hooks, in this order.
 START, START_STATE, PRETASK, POSTTASK, FINISH = range(5)
@@ -22,16 +23,29 @@ START, START_STATE, PRETASK, POSTTASK, FINISH = range(5)
 
 @functools.cache
 def check_release() -> None:
-    """Warn once if this release of Dask was not tested."""
+    """Warn once if this release of Dask is older than all tested ones."""
     import dask
 
     risk = "Exchanging graphs with Dask, and computing on its clusters, may fail"
-    borrowed.check_release("Dask", dask.__version__, TESTED, risk)
+    borrowed.check_release("Dask", dask.__version__, OLDEST, risk)
+
+
+@functools.cache
+def _require(*paths: str) -> None:
+    """Raise unless Dask has all these objects."""
+    import dask
+
+    if missing := ", ".join(filter(borrowed.is_missing, paths)):
+        raise ConfigError(
+            f"Dask {dask.__version__} lacks {missing}, which Coterie needs to exchange graphs with it. "
+            "Upgrade Coterie, or install an earlier Dask"
+        )
 
 
 def task_spec() -> Any:
     """Return the module of Dask's task classes."""
     check_release()
+    _require("dask._task_spec:convert_legacy_graph")
     import dask._task_spec
 
     return dask._task_spec
@@ -49,6 +63,16 @@ def graph_of(name: str, mapping: Mapping[Hashable, object]) -> Any:
     return graphs.HighLevelGraph({name: layer_of(mapping)}, {name: set()})
 
 
+def layered_graph(collection: Any) -> Any:
+    """Return the graph of an array or a delayed object. A plain dict of tasks becomes one layer."""
+    import dask.highlevelgraph as graphs
+
+    graph = collection.__dask_graph__()
+    return (
+        graph if isinstance(graph, graphs.HighLevelGraph) else graph_of(*collection.__dask_layers__(), graph)
+    )
+
+
 def mapping_of(layer: object) -> object:
     """Return the mapping that `graph_of` has put into a layer, or None for other kinds of layers."""
     return getattr(layer, "mapping", None)
@@ -57,25 +81,21 @@ def mapping_of(layer: object) -> object:
 @functools.cache
 def wrap_gathering(of_request: Callable[..., Any], of_container: Callable[..., Any]) -> None:
     """Wrap the functions that gather the graphs of all collections in a request, and in a container that is delayed."""
-    risk = "A function that several results of one call to Dask share may run once for each"
     request = "dask.base:collections_to_expr"
     container = "dask.delayed:_finalize_args_collections"
     classes = [f"dask._expr:{name}" for name in ("_ExprSequence", "HLGExpr", "HLGFinalizeCompute")]
-    if not borrowed.check_targets("Dask", [request, *classes], risk):
-        return
+    _require(request, container, *classes)
     borrowed.wrap(request, of_request)
-    if borrowed.check_targets("Dask", [container], risk):
-        borrowed.wrap(container, of_container, is_imported_elsewhere=False)
+    borrowed.wrap(container, of_container, is_imported_elsewhere=False)
 
 
 @functools.cache
 def wrap_scheduling(wrapper: Callable[..., Any]) -> None:
     """Wrap the function that runs the tasks of all local schedulers."""
-    risk = "The num_workers and memory_limit of a call to Dask do not apply to Coterie's arrays"
     target = "dask.local:get_async"
     helpers = "dask.local:SynchronousExecutor", "dask.threaded:default_pool", "dask.threaded:pools"
-    if borrowed.check_targets("Dask", [target, *helpers], risk):
-        borrowed.wrap(target, wrapper)
+    _require(target, *helpers)
+    borrowed.wrap(target, wrapper)
 
 
 def is_synchronous(executor: object) -> bool:

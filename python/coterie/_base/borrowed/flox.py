@@ -8,8 +8,8 @@ from typing import Any
 
 from coterie._base import borrowed
 
-#: The first and the last tested release.
-TESTED = (0, 10), (0, 11)
+#: The oldest supported release.
+OLDEST = 0, 10
 
 
 @functools.cache
@@ -22,7 +22,7 @@ def wrap_reduction(wrapper: Callable[..., Any]) -> None:
     import flox
 
     risk = "Reductions of xarray's groups may fail or differ"
-    borrowed.check_release("flox", flox.__version__, TESTED, risk)
+    borrowed.check_release("flox", flox.__version__, OLDEST, risk)
     target = "flox.xarray:groupby_reduce"
     if borrowed.check_targets("flox", [target], "Dask reduces xarray's groups, outside of any memory limit"):
         borrowed.wrap(target, wrapper, is_imported_elsewhere=False)

@@ -15,8 +15,8 @@ from typing import Any
 
 from coterie._base import borrowed
 
-#: The first and the last tested release, as year and month.
-TESTED = (2025, 6), (2026, 12)
+#: The oldest supported release.
+OLDEST = 2025, 6
 
 #: The function that chooses a chunk manager. It raises an error if two managers claim an array.
 MANAGER_CHOICE = "xarray.namedarray.parallelcompat:get_chunked_array_type"
@@ -72,14 +72,14 @@ def wrapped_functions() -> dict[str, str]:
 
 
 def wrap_functions(wrappers: Mapping[str, Callable[..., Any]]) -> None:
-    """Wrap xarray's functions. Warn of those that are missing, and of a release that was not tested."""
+    """Wrap xarray's functions. Warn of those that are missing, and of a release that is too old."""
     functions = wrapped_functions()
     for path, key in functions.items():
         if not borrowed.is_missing(path):
             borrowed.wrap(path, wrappers[key])
     # The warnings come last, because the program may have turned warnings into errors.
     risk = "Selections may differ, operations may load whole variables, and writing over a source file may not be refused"
-    borrowed.check_release("xarray", sys.modules["xarray"].__version__, TESTED, risk)
+    borrowed.check_release("xarray", sys.modules["xarray"].__version__, OLDEST, risk)
     borrowed.check_targets("xarray", functions, risk)
 
 

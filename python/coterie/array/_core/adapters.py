@@ -13,7 +13,7 @@ import sys
 import weakref
 from collections.abc import Callable, Hashable, Sequence
 from numbers import Integral
-from typing import TYPE_CHECKING, Any, ClassVar, Protocol, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol, Self, TypeVar
 
 from coterie._base.borrowed import dask as borrowed_dask
 
@@ -24,7 +24,24 @@ if TYPE_CHECKING:
     from coterie.array._core.context import ComputeContext
     from coterie.array._core.expressions import BlockFunction
 
+_T = TypeVar("_T")
 _Report = Callable[[int, int | None], None]
+
+
+class SharedWork(Protocol):
+    """The work that several parts of a computation need, when Dask runs some of them. It runs once."""
+
+    def in_nodes(self, nodes: list[ArrayNode]) -> list[ArrayNode]:
+        """Return expressions that take the blocks of shared functions from here."""
+
+    def in_graph(self, collection: Any) -> Any:
+        """Return the graph of one of Dask's collections, which takes the results of shared tasks from here."""
+
+    def once(self, step: Hashable, compute: Callable[[], _T]) -> _T:
+        """Return the result of a step that resolves an array."""
+
+    def clear(self) -> None:
+        """Drop all results."""
 
 
 class Adapter(Protocol):
@@ -44,6 +61,9 @@ class Adapter(Protocol):
 
     def prepare(self, nodes: Sequence[ArrayNode], engine: Engine | None) -> list[ArrayNode]:
         """Return expressions whose inputs belong to one new computation."""
+
+    def shared_work(self, arrays: Sequence[Array], others: Sequence[Any], room: float) -> SharedWork | None:
+        """Return what arrays, their inputs from Dask, and Dask's other collections share; None if nothing."""
 
     def layers_of(self, function: BlockFunction) -> list[Hashable]:
         """Return names for the tasks that a function needs."""

@@ -58,6 +58,8 @@ class ComputeContext:
     engine: Engine | None = None
     #: Whether the request has asked for this process. Otherwise a step follows its inputs to their cluster.
     is_pinned: bool = False
+    #: Whether the request has asked for processes, and has not started them yet. `threads` is then their number.
+    needs_pool: bool = False
     #: The number of threads; 0 stands for the calling thread alone.
     threads: int = 0
     #: The number of threads for remote reads, if that is more.
@@ -76,6 +78,8 @@ class ComputeContext:
     task_options: Mapping[str, object] = field(default_factory=dict)
     #: The elements that the request has computed for each `nested.Nested` function.
     nested: dict[object, NDArray] = field(default_factory=dict)
+    #: The work that this request shares with Dask's tasks, if there is any.
+    shared: adapters.SharedWork | None = None
     #: For each source with remote shards, the version of each shard from which the request has read a range.
     versions: dict[object, dict[str, Version]] = field(default_factory=dict)
 
@@ -92,6 +96,8 @@ class ComputeContext:
     @property
     def settings_for_dask(self) -> dict[str, object]:
         """The request's choice of threads, as Dask's local schedulers take it."""
+        if self.needs_pool:
+            return {"scheduler": "processes", "num_workers": self.threads}
         if self.engine is not None or self.remote_threads:
             return {}
         return {"num_workers": self.threads} if self.threads else {"scheduler": "sync"}
@@ -142,7 +148,10 @@ def local_context(
     name = scheduler.lower() if isinstance(scheduler, str) else getattr(scheduler, "__name__", "")
     if name in (*choice.ALONE, "get_sync") or this_thread.deep:
         return ComputeContext(threads=0)
-    if chosen := threads or num_workers or adapters.num_workers():
+    chosen = threads or num_workers or adapters.num_workers()
+    if name in choice.PROCESSES:
+        return ComputeContext(threads=chosen or _cpu_count(cpus.sharers), needs_pool=True)
+    if chosen:
         return ComputeContext(threads=chosen)
     return ComputeContext(threads=_cpu_count(cpus.sharers), remote_threads=REMOTE_THREADS)
 

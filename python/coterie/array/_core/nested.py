@@ -7,7 +7,7 @@ expression for it yet. It enters their expressions as a function without inputs.
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import ClassVar
 
 import numpy as np
@@ -48,6 +48,11 @@ def nested_in(arrays: Iterable[Array]) -> list[Nested]:
             stack.append((function, True))
             stack += [(one, False) for one in _called_by([function.array])]
     return list(ordered)
+
+
+def with_nested(arrays: Sequence[Array]) -> list[Array]:
+    """Return arrays, followed by those that are nested in them."""
+    return [*arrays, *(one.array for one in nested_in(arrays))]
 
 
 def _called_by(arrays: Iterable[Array]) -> list[Nested]:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import functools
 import math
 import os
-import warnings
+import pickle
+import threading
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from itertools import pairwise
+from typing import Any
 
 import numpy as np
 
@@ -21,30 +24,12 @@ from coterie.array._core.types import NDArray
 #: The most bytes that stay in memory.
 ROOM = 128 << 20
 
-_Compute = Callable[[list[Array]], Sequence[object]]
+# The most bytes of one write. Systems refuse more than 2 GiB.
+_WRITE = 1 << 30
 
 
-class _SpillError(Exception):
-    """The file cannot take the blocks. Unlike an `OSError`, this cannot come from a user's function."""
-
-
-def keep(arrays: list[Array], room: float, compute: _Compute) -> list[Array]:
-    """Compute arrays together, and return arrays that read the results. At most `room` bytes stay in memory.
-
-    If the others cannot be written, warn and return the arrays themselves.
-    """
-    try:
-        return _kept(arrays, room, compute)
-    except _SpillError as error:
-        message = (
-            "your function runs more than once for each chunk, so the result is wrong if its blocks vary. They cannot "
-            f"be kept in a temporary file: {error}. Set TMPDIR to a directory with enough free space"
-        )
-    warnings.warn(message, RuntimeWarning, stacklevel=1)
-    return arrays
-
-
-def _kept(arrays: list[Array], room: float, compute: _Compute) -> list[Array]:
+def keep(arrays: list[Array], room: float, compute: Callable[[list[Array]], Sequence[object]]) -> list[Array]:
+    """Compute arrays together, and return arrays that read the results. At most `room` bytes stay in memory."""
     large = []
     for position, array in enumerate(arrays):
         if array.nbytes <= room or array.size <= 1:
@@ -63,24 +48,67 @@ def _kept(arrays: list[Array], room: float, compute: _Compute) -> list[Array]:
     return kept
 
 
+class BlockStore:
+    """Values that are computed once, by whichever thread asks first. Arrays beyond `room` bytes go to a file."""
+
+    def __init__(self, room: float) -> None:
+        self._room = room
+        self._lock = threading.Lock()
+        self._file: _File | None = None
+        self._key_locks: dict[Hashable, threading.Lock] = {}
+        self._loaders: dict[Hashable, Callable[[], object]] = {}
+
+    def get(self, key: Hashable, compute: Callable[[], object]) -> Any:
+        """Return the value of a key. Each caller gets its own copy of an array."""
+        with self._key_locks.setdefault(key, threading.Lock()):
+            if key not in self._loaders:
+                value = compute()
+                self._loaders[key] = self._loader(value)
+                return value
+        return self._loaders[key]()
+
+    def _loader(self, value: object) -> Callable[[], object]:
+        if type(value) not in (np.ndarray, np.ma.MaskedArray) or np.asarray(value).dtype.hasobject:
+            return lambda: value
+        pickled = pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
+        size = len(pickled)
+        with self._lock:
+            if size <= self._room:
+                self._room -= size
+                return functools.partial(pickle.loads, pickled)
+            file = self._file = self._file or _File(size)
+        offset = file.append(pickled)
+        return lambda: pickle.loads(file.read(offset, size))  # noqa: S301 - this process wrote it
+
+
+def _no_room(cause: object) -> MemoryError:
+    return MemoryError(
+        f"several steps need the blocks of a function, but they cannot be kept in a temporary file: {cause}. "
+        "Set TMPDIR to a directory with enough free space"
+    )
+
+
 class _File:
-    """A temporary file of blocks, which disappears with the last array that reads it."""
+    """A temporary file of blocks, which disappears with its last reader."""
 
     def __init__(self, size: float) -> None:
         try:
             file, self._path = scratch_files.create()
         except OSError as error:
-            raise _SpillError(error) from error
+            raise _no_room(error) from error
         weakref.finalize(self, file.close)
-        if size > scratch_files.free_space(self._path) / 2:
-            raise _SpillError(f"{size / 1e6:,.0f} MB are more than half of the free disk space")
+        self._lock = threading.Lock()
+        if size > (free := scratch_files.free_space(self._path)):
+            raise _no_room(f"they take {size / 1e6:,.0f} MB, and the disk has {free / 1e6:,.0f} MB free")
 
-    def append(self, block: NDArray) -> int:
+    def append(self, data: bytes) -> int:
         """Write a block, and return its offset."""
+        starts = range(0, max(len(data), 1), _WRITE)
         try:
-            return scratch_files.append(self._path, block.tobytes())
+            with self._lock:
+                return min(scratch_files.append(self._path, data[start : start + _WRITE]) for start in starts)
         except OSError as error:
-            raise _SpillError(error) from error
+            raise _no_room(error) from error
 
     def read(self, offset: int, size: int) -> bytes:
         """Return the bytes of a block."""
@@ -101,7 +129,7 @@ class _Spilled:
         """Return the offset of each block. Computing the offsets writes the blocks."""
 
         def write(_block: Block, _region: Region, blocks: list[NDArray]) -> int:
-            return self._file.append(blocks[0])
+            return self._file.append(blocks[0].tobytes())
 
         spans = [(axis, list(pairwise(cuts))) for axis, cuts in enumerate(self._cuts)]
         grid = [list(range(len(cuts))) for cuts in self._cuts]

@@ -6,6 +6,7 @@ the other, and the call is made with ordinary arrays, so one implementation serv
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np
@@ -62,8 +63,10 @@ class AwaitsBlocks(Unresolved):
         self._function = function
 
     def step(self, resolver: Resolver) -> Array:
+        compute = functools.partial(self._function, *resolver.known(self.inputs))
+        shared = resolver.context.shared
         with np.errstate(all="ignore"):
-            return resolver.keep_result(*self._function(*resolver.known(self.inputs)))
+            return resolver.keep_result(*(compute() if shared is None else shared.once(self, compute)))
 
 
 class Part(Unresolved):

@@ -3,6 +3,7 @@
 adapter                                   all that the lower layers may call
 inputs, graphs                            Dask's objects as inputs of our arrays
 collection, disguise, tasks, requests     our arrays as inputs of Dask's graphs
+shared                                    the work that both sides need, which runs once
 schedulers, progress                      the settings of Dask's schedulers, and its progress bars
 lazy_writes                               xarray's delayed writes
 """

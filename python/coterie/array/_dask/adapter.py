@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from coterie.array._core.context import ComputeContext
-from coterie.array._dask import graphs, inputs, progress
+from coterie.array._dask import graphs, inputs, progress, shared
 from coterie.array._runtime import foreign
 
 
@@ -20,6 +20,7 @@ class DaskAdapter:
     reads_array = staticmethod(inputs.reads_dask_array)
     uses_client = staticmethod(inputs.uses_client)
     prepare = staticmethod(graphs.prepare)
+    shared_work = staticmethod(shared.of_request)
     layers_of = staticmethod(graphs.layers_of)
     progress_bars = staticmethod(progress.progress_bars)
 
@@ -38,6 +39,8 @@ class DaskAdapter:
 
         # Dask returns results in the wrong order if collections of several kinds alternate.
         ordered = sorted(group, key=foreign.is_delayed)
-        results = dask.compute(*ordered, **context.settings_for_dask)
+        results = dask.compute(
+            *(shared.rebuilt(one, context.shared) for one in ordered), **context.settings_for_dask
+        )
         values = dict(zip(map(id, ordered), results, strict=True))
         return [values[id(one)] for one in group]

@@ -8,17 +8,16 @@ import itertools
 import math
 import threading
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, TypeGuard
 
 import numpy as np
 
 from coterie._base.borrowed import dask as borrowed_dask
 from coterie._base.system import at_fork
-from coterie._base.warning import warn_caller
 from coterie._coterie import ArrayNode
 from coterie._distributed.dask_graphs import in_order, keys_of as keys_of  # noqa: PLC0414 - `inputs` uses it too
-from coterie.array._core.adapters import DaskInput
-from coterie.array._core.base import state_of
+from coterie.array._core.adapters import DaskInput, SharedWork
+from coterie.array._core.context import current_context
 from coterie.array._core.expressions import (
     Block,
     BlockFunction,
@@ -29,19 +28,11 @@ from coterie.array._core.expressions import (
     flattened,
     functions_in,
     inputs_of,
-    operations_of,
     with_replaced,
 )
 from coterie.array._core.threads import inside
 from coterie.array._core.types import NDArray
-from coterie.array._core.unresolved import resolved_inputs
 from coterie.array._sources.portable import Portable
-
-#: The warning for a function that runs once for each of several arrays.
-REPEATED = (
-    "Dask computes several arrays separately that come from one function, so they do not belong together if its "
-    "results vary. Call persist() on the function's result first"
-)
 
 
 class Chunks(Opaque, DaskInput):
@@ -51,14 +42,14 @@ class Chunks(Opaque, DaskInput):
         self.collection = collection
         self.convert = convert
         #: The computation that this copy of the function belongs to. Without one, each chunk is computed on its own.
-        self.run: _Run | None = None
+        self.run: Run | None = None
         #: The `distributed.Client` that computes the chunks for a computation in this process, while it is open.
         self.client: Any = None
 
     def __reduce__(self) -> tuple[object, ...]:
         return Chunks, (Portable(self.collection), self.convert)
 
-    def bound(self, run: _Run) -> Chunks:
+    def bound(self, run: Run) -> Chunks:
         """Return a copy that takes its chunks from a computation in this process."""
         function = Chunks(self.collection, self.convert)
         function.run = run
@@ -74,7 +65,7 @@ class Chunks(Opaque, DaskInput):
     def call(self, block: Block, *_: object) -> NDArray:
         """Return a chunk."""
         key = self.key(block)
-        run = self.run if self.run and self.run.has(key) else _Run(Graph([self.collection], [key]))
+        run = self.run if self.run and self.run.has(key) else Run(Graph([self.collection.dask], [key]))
         # The other CPUs are busy with other chunks, so a computation inside a task uses only this thread.
         with inside(deep=True):
             return self.convert(run.get(key), block)
@@ -112,12 +103,17 @@ def layers_of(function: BlockFunction) -> list[Hashable]:
     return [name for graph in graphs for name in getattr(graph, "layers", graph)]
 
 
+def graphs_of(collections: Iterable[Any], shared: SharedWork | None) -> list[Any]:
+    """Return the graphs of Dask's collections, as a computation runs them."""
+    return [one.dask if shared is None else shared.in_graph(one) for one in collections]
+
+
 def merged(inputs: Iterable[Any], keys: list[Hashable]) -> Any:
-    """Return one graph that computes these keys of several Dask collections."""
+    """Return one graph that computes these keys of several graphs."""
     import dask.array
     import dask.highlevelgraph as graphs
 
-    graph = graphs.HighLevelGraph.merge(*(one.dask for one in inputs))
+    graph = graphs.HighLevelGraph.merge(*inputs)
     # Dask takes quadratic time for many layers, and each delayed object has one.
     if all(isinstance(layer, graphs.MaterializedLayer) for layer in graph.layers.values()):
         graph = dict(graph)
@@ -156,7 +152,7 @@ class Graph:
         self.uses = collections.Counter(self._keys)
 
 
-class _Run:
+class Run:
     """One computation of a graph, by whichever threads ask for its keys. A result is kept until its last use."""
 
     def __init__(self, graph: Graph) -> None:
@@ -190,7 +186,7 @@ class _Run:
         with self._changed:
             if key in self._results:
                 return self._take(key)
-        return _Run(self._graph).get(key)  # the engine asks for a chunk again after its last use
+        return Run(self._graph).get(key)  # the engine asks for a chunk again after its last use
 
     def remaining(self) -> dict[Hashable, Any]:
         """Return the graph's tasks, with the results that exist already in place of theirs."""
@@ -222,6 +218,11 @@ class _Run:
         return self._results[key] if self._used[key] < self._graph.uses[key] else self._results.pop(key)
 
 
+def reads_chunks(operation: Operation) -> TypeGuard[Call]:
+    """Whether an operation is an input from Dask."""
+    return isinstance(operation, Call) and isinstance(operation.function, Chunks)
+
+
 def _first_slots(operations: Sequence[Operation]) -> dict[int, int]:
     """Map the slot of each input from Dask to the first slot that reads the same chunks."""
     firsts: dict[Hashable, int] = {}
@@ -244,7 +245,9 @@ def _viewed_blocks(view: View, cuts: list[list[int]]) -> Iterable[Block]:
     return itertools.product(*numbers)
 
 
-def graph_of(operations: Sequence[Operation], results: Sequence[int]) -> Graph | None:
+def graph_of(
+    operations: Sequence[Operation], results: Sequence[int], shared: SharedWork | None = None
+) -> Graph | None:
     """Return the graph of all inputs from Dask that expressions have; None if they have none."""
     firsts = _first_slots(operations)
     users: dict[int, list[Operation | None]] = {first: [] for first in firsts.values()}
@@ -263,7 +266,7 @@ def graph_of(operations: Sequence[Operation], results: Sequence[int]) -> Graph |
             keys += keys_of(inputs[-1])
         else:
             keys += {call.function.key(block) for one in views for block in _viewed_blocks(one, call.cuts)}
-    return Graph(inputs, keys) if inputs else None
+    return Graph(graphs_of(inputs, shared), keys) if inputs else None
 
 
 def _arguments(operations: Sequence[Operation]) -> list[Argument]:
@@ -278,28 +281,17 @@ def client_of(operations: Sequence[Operation]) -> Any:
     return next((client for client in clients if client is not None and client.status == "running"), None)
 
 
-def _warn_of_repeated_functions(functions: Sequence[BlockFunction]) -> None:
-    """Warn if a user's function is needed both directly and through one of our arrays in Dask's graph."""
-    graphs = [one.collection.dask for one in functions if isinstance(one, Chunks)]
-    layers = (
-        borrowed_dask.mapping_of(layer) for graph in graphs for layer in getattr(graph, "layers", {}).values()
-    )
-    arrays = [array for layer in layers for array in getattr(layer, "arrays", ())]
-    nodes = [state_of(one).node for array in arrays for one in resolved_inputs(array)]
-    inner = set(functions_in(operations_of(*filter(None, nodes))))
-    if any(function.is_users and function in inner for function in functions):
-        warn_caller(REPEATED)
-
-
 def prepare(nodes: Sequence[ArrayNode], engine: Any = None) -> list[ArrayNode]:
     """Return expressions whose inputs from Dask belong to one new computation, which runs on `engine` or here."""
     operations, results = flattened(nodes)
-    if (graph := graph_of(operations, results)) is None:
+    shared = current_context().shared
+    if (graph := graph_of(operations, results, shared)) is None:
         return list(nodes)
-    _warn_of_repeated_functions(functions_in(operations))
-    if engine is None and (client := client_of(operations)) is not None:
+    if shared is not None:
+        engine = None  # only this process has the shared results
+    elif engine is None and (client := client_of(operations)) is not None:
         graph.run_on(client)
-    run = _Run(graph)
+    run = Run(graph)
     for argument in _arguments(operations):
         argument.value = run.get(argument.collection.key)
     firsts = _first_slots(operations)

@@ -202,7 +202,8 @@ class _Blocks(Unresolved, DaskInput):
             for one in steps:
                 one.check_futures()
             get = _scheduler_for(resolver.context, is_forked=any(one.is_inherited for one in steps))
-            graph = dask_graphs.merged(inputs, [key for own in keys for key in own])
+            graphs = dask_graphs.graphs_of(inputs, resolver.context.shared)
+            graph = dask_graphs.merged(graphs, [key for own in keys for key in own])
             results = get(graph, keys)
             computed.update(zip(steps, results, strict=True))
         blocks = np.fromiter(computed.pop(self), object).reshape(self._counts)
@@ -233,7 +234,8 @@ def _scheduler_for(context: ComputeContext, *, is_forked: bool) -> Any:
     """Return Dask's default scheduler. Unless that is a client, it keeps to the request's threads."""
     import dask.base
 
-    if is_forked and default_client() is not None:  # the client's thread exists only in the parent
+    # In a forked child, the client has no thread. Its workers also cannot read results that this process shares.
+    if (is_forked or context.shared is not None) and default_client() is not None:
         return dask.get
     settings = {} if _scheduling_client() else context.settings_for_dask
     get: Any = dask.base.get_scheduler(scheduler=settings.pop("scheduler", None))

@@ -64,7 +64,8 @@ class _Finished:
 
 
 def _write(*arrays: Array) -> tuple[object, ...]:
-    return running.run(dask_schedulers.context_of_task(arrays), arrays)
+    with running.with_pool(dask_schedulers.context_of_task(arrays)) as context:
+        return running.run(context, arrays)
 
 
 class LazyWrite(Delayed):  # type: ignore[misc]

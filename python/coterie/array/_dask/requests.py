@@ -6,18 +6,17 @@ import collections
 import functools
 import math
 import uuid
-import warnings
-from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING
 
 from coterie._distributed import layers
 from coterie._distributed.dask_requests import Needs
-from coterie.array._core.calls import node
-from coterie.array._core.expressions import BlockFunction, Opaque, functions_in, operations_of
-from coterie.array._core.nested import nested_in
-from coterie.array._core.unresolved import AwaitsBlocks, resolved_inputs, steps_of
-from coterie.array._dask import graphs as dask_graphs, tasks as dask_tasks
+from coterie.array._core import spilling
+from coterie.array._core.unresolved import steps_of
+from coterie.array._dask import tasks as dask_tasks
+from coterie.array._dask.shared import SharedWork, Survey, functions_of
 from coterie.array._dask.tasks import ArrayLayer, WholeTask
+from coterie.array._runtime import foreign
 
 if TYPE_CHECKING:
     from coterie._distributed.graph import Task
@@ -28,18 +27,15 @@ WHOLE_MAX = 128 << 20
 
 def join(members: Mapping[str, ArrayLayer], needs: Needs) -> Iterator[tuple[list[str], layers.Layer]]:
     """Yield a joint layer for each group of layers that share work."""
-    are_results = {name: needs.are_results(layer.own_keys()) for name, layer in members.items()}
-    for names in _groups(
-        {name: _work_of(layer, is_result=are_results[name]) for name, layer in members.items()}
-    ):
-        if len(names) > 1 or (are_results[names[0]] and members[names[0]].splits_blocks):
-            yield names, _JointTasks([members[name] for name in names], needs)
-
-
-def _functions_of(layer: ArrayLayer) -> list[BlockFunction]:
-    arrays = [*layer.arrays, *(one.array for one in nested_in(layer.arrays))]
-    nodes = [node(one) for array in arrays for one in resolved_inputs(array)]
-    return functions_in(operations_of(*nodes))
+    work = {
+        name: {name, *_work_of(layer, is_result=needs.are_results(layer.own_keys()))}
+        for name, layer in members.items()
+    }
+    for names in _groups(work):
+        first = members[names[0]]
+        if len(names) > 1 or first.splits_blocks or any(map(foreign.has_dask_input, first.arrays)):
+            joint = _JointTasks({name: members[name] for name in names}, needs)
+            yield [*names, *joint.inputs_in_request], joint
 
 
 def _bytes_of(members: Iterable[ArrayLayer]) -> float:
@@ -50,14 +46,12 @@ def _bytes_of(members: Iterable[ArrayLayer]) -> float:
 
 def _work_of(layer: ArrayLayer, *, is_result: bool) -> set[Hashable]:
     """Return names for the work of a layer that others should not repeat. A file may be read twice, if that lets it stream."""
-    steps = (step for array in layer.arrays for step in steps_of(array))
-    # `AwaitsBlocks` calls a function on blocks that the engine cannot hold.
-    work: set[Hashable] = {step for step in steps if is_result or isinstance(step, AwaitsBlocks)}
-    for function in _functions_of(layer):
-        if isinstance(function, Opaque):
-            work.update([function, *dask_graphs.layers_of(function)])
-        elif is_result and function.reader is not None:
-            work.add(function)
+    survey = Survey()
+    survey.add_arrays(layer.arrays)
+    work: set[Hashable] = {*survey.readers, *survey.layers}
+    if is_result:
+        work.update(step for array in layer.arrays for step in steps_of(array))
+        work.update(function for function in functions_of(layer.arrays) if function.reader is not None)
     return work
 
 
@@ -85,29 +79,36 @@ def _groups(work: Mapping[str, Iterable[Hashable]]) -> list[list[str]]:
 class _JointTasks(layers.Layer):
     """The tasks of several layers, which compute what they share only once."""
 
-    def __init__(self, members: Sequence[ArrayLayer], needs: Needs) -> None:
+    def __init__(self, members: Mapping[str, ArrayLayer], needs: Needs) -> None:
         self.name = f"coterie-arrays-{uuid.uuid4()}"
         self._members = members
         self._needs = needs
-        self._arrays = [array for member in members for array in member.arrays]
+        self._arrays = [array for member in members.values() for array in member.arrays]
+        self._inputs = Survey()
+        self._inputs.add_arrays(self._arrays)
+        #: The layers of Dask that the request needs both directly and through the arrays. This layer replaces them.
+        self.inputs_in_request = needs.layers_among(self._inputs.layers.keys() - members.keys())
 
     def local(self) -> dict[Hashable, object]:
-        if dask_tasks.persisted_inputs(self._arrays):
-            tasks = self._planned if all(map(dask_tasks.is_with_default_client, self._arrays)) else None
-            if tasks is not None:
-                from coterie._distributed import dask as dask_engine
+        is_on_client = all(map(dask_tasks.is_with_default_client, self._arrays))
+        if is_on_client and self._planned is not None:
+            from coterie._distributed import dask as dask_engine
 
-                standalone = dask_engine.standalone(tasks)
-                return dask_tasks.futures_in(self._arrays) | dict(standalone)
-        if not self._can_be_whole():
-            self._warn_of_repeats()
-            return {key: task for member in self._members for key, task in member.items()}
-        joint: dict[Hashable, object] = {self.name: (WholeTask(self._arrays),)}
+            tasks = self._inputs.tasks_of_dask() | dask_engine.standalone(self._planned)
+            return dask_tasks.futures_in(self._arrays) | tasks
+        own = self._whole() if self._is_whole else self._separate()
+        return own if self._shared is None else self._shared.in_tasks(own, self._entries)
+
+    def _separate(self) -> dict[Hashable, object]:
+        return {key: task for member in self._members.values() for key, task in member.items()}
+
+    def _whole(self) -> dict[Hashable, object]:
+        tasks: dict[Hashable, object] = {self.name: (WholeTask(self._arrays),)}
         first = 0
-        for member in self._members:
-            joint |= member.from_wholes(self.name, first)
+        for member in self._members.values():
+            tasks |= member.from_wholes(self.name, first)
             first += len(member.arrays)
-        return joint
+        return tasks
 
     def remote(self) -> Mapping[Hashable, Task] | str:
         tasks = self._planned
@@ -118,35 +119,50 @@ class _JointTasks(layers.Layer):
         )
 
     def sent(self) -> dict[Hashable, object]:
-        # Without a plan, one worker gets all arrays.
-        fits = _bytes_of(self._members) <= WHOLE_MAX
-        if self._planned is not None or (fits and self._shares_function and self._can_be_whole()):
+        if self._planned is not None:
+            return self._inputs.tasks_of_dask() | super().sent()
+        # Without a plan, arrays that share a function stay together. Otherwise each finds its own way to the workers.
+        if self._shared_work(is_whole=False) is not None and not dask_tasks.is_held_by_dask(self._arrays):
             return super().sent()
-        # Let each layer find its own way to the workers.
-        self._warn_of_repeats()
-        return {key: task for member in self._members for key, task in member.sent().items()}
+        inputs = self._inputs.tasks_of_dask() if self.inputs_in_request else {}
+        return inputs | {
+            key: task for member in self._members.values() for key, task in member.sent().items()
+        }
 
     @functools.cached_property
     def _planned(self) -> Mapping[Hashable, Task] | None:
-        local = (member for member in self._members if not member.may_write)
-        may_write = not any(function.stays_here for member in local for function in _functions_of(member))
-        tasks = dask_tasks.plan(self._arrays, may_write=may_write)
+        members = {**self._inputs.members, **self._members}.values()
+        local = [array for member in members if not member.may_write for array in member.arrays]
+        may_write = not any(function.stays_here for function in functions_of(local))
+        arrays = [array for member in members for array in member.arrays]
+        tasks = dask_tasks.plan(arrays, may_write=may_write, has_inputs=bool(self._inputs.layers))
         if tasks is None:
             return None
-        return {key: task for member in self._members for key, task in member.from_planned(tasks).items()}
+        return {key: task for member in members for key, task in member.from_planned(tasks).items()}
 
-    def _can_be_whole(self) -> bool:
-        """Whether one task may compute all arrays here, without work or memory that the request does not need."""
+    @functools.cached_property
+    def _is_whole(self) -> bool:
+        """Whether one task computes all arrays here. It may not do work or take memory that the request does not need."""
         if dask_tasks.persisted_inputs(self._arrays):
             return False
-        inner = [member for member in self._members if not self._needs.are_results(member.own_keys())]
+        inner = [one for one in self._members.values() if not self._needs.are_results(one.own_keys())]
         return _bytes_of(inner) <= WHOLE_MAX and all(self._needs.are_needed(one.own_keys()) for one in inner)
 
     @functools.cached_property
-    def _shares_function(self) -> bool:
-        work = {str(at): _work_of(one, is_result=False) for at, one in enumerate(self._members)}
-        return len(_groups(work)) < len(work)
+    def _entries(self) -> set[str]:
+        """The replaced layers of Dask whose results the rest of the request reads."""
+        return self._needs.used_outside(self.inputs_in_request) if self.inputs_in_request else set()
 
-    def _warn_of_repeats(self) -> None:
-        if self._shares_function:
-            warnings.warn(dask_graphs.REPEATED, RuntimeWarning, stacklevel=1)
+    @functools.cached_property
+    def _shared(self) -> SharedWork | None:
+        return self._shared_work(is_whole=self._is_whole)
+
+    def _shared_work(self, *, is_whole: bool) -> SharedWork | None:
+        survey = Survey()
+        if is_whole:
+            survey.add_arrays(self._arrays)
+        else:
+            for member in self._members.values():
+                survey.add_member(member)
+        survey.add_reader(self._entries)
+        return survey.shared_work(spilling.ROOM)

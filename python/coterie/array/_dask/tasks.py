@@ -32,6 +32,7 @@ from coterie.array._core.expressions import (
     flattened,
     inputs_of,
     operations_of,
+    with_replaced,
 )
 from coterie.array._core.masks import parts_of
 from coterie.array._core.resolver import boxed
@@ -93,7 +94,7 @@ class ArrayLayer(JoinableLayer):
             return self.from_planned(tasks)
         reason = "Dask's client cannot send this array to its workers"
         # This process cannot fetch the elements while the client sends a graph.
-        if any(map(_is_on_dask, persisted_inputs(self.arrays))):
+        if is_held_by_dask(self.arrays):
             raise ConfigError(f"{reason}: compute it with its own method, which runs on their cluster")
         return f"{reason}, so this process computes it"
 
@@ -234,18 +235,33 @@ def _shares_reads(x: Array) -> bool:
 # ── Clusters ─────────────────────────────────────────────────────────────────────────────────────────────────────────
 
 
-def plan(arrays: Sequence[Array], *, may_write: bool = False) -> dict[Hashable, Task] | None:
-    """Return the task of each chunk for Dask's workers; None if this process has to compute the arrays."""
+def plan(
+    arrays: Sequence[Array], *, may_write: bool = False, has_inputs: bool = False
+) -> dict[Hashable, Task] | None:
+    """Return the task of each chunk for Dask's workers; None if this process has to compute the arrays.
+
+    `has_inputs` says that the graph will also have the tasks of the arrays' inputs from Dask.
+    """
     from coterie.array._distributed import running as cluster  # it loads the pool
 
     if is_unresolved(list(arrays)) or not all(map(_is_on_dask, persisted_inputs(arrays))):
         return None
     layouts = [(token(array), array.chunks, array.dtype) for array in arrays]
-    return cluster.chunk_tasks(floating.checked(list(map(calls.node, arrays))), layouts, may_write=may_write)
+    nodes = floating.checked(list(map(calls.node, arrays)))
+    if has_inputs:
+        operations, results = flattened(nodes)
+        inputs = {slot: one for slot, one in enumerate(operations) if dask_graphs.reads_chunks(one)}
+        nodes = with_replaced(operations, results, cluster.key_sources(inputs))
+    return cluster.chunk_tasks(nodes, layouts, may_write=may_write)
 
 
 def _is_on_dask(persisted: Persisted) -> bool:
     return is_instance(persisted.engine, "coterie._distributed.dask.DaskCluster")
+
+
+def is_held_by_dask(arrays: Sequence[Array]) -> bool:
+    """Whether an input of arrays is persisted on a Dask cluster."""
+    return any(map(_is_on_dask, persisted_inputs(arrays)))
 
 
 def persisted_inputs(arrays: Sequence[Array]) -> list[Persisted]:
@@ -295,10 +311,8 @@ class _LocalTask:
         from coterie.array._distributed import pickling  # it loads the pool
 
         # Send the expressions if a worker can compute them. Otherwise compute the elements here, and send those.
-        if (
-            default_client() is not None
-            and (pickled := pickling.expressions(self._selected(self._arrays))) is not None
-        ):
+        is_sent = self._part is not None if dask_schedulers.has_processes() else default_client() is not None
+        if is_sent and (pickled := pickling.expressions(self._selected(self._arrays))) is not None:
             return functools.partial, (_compute_there, type(self), pickled, self._part is not None)
         return functools.partial, (operator.getitem, [self()], 0)
 
@@ -317,13 +331,13 @@ class WholeTask(_LocalTask):
 
     def __call__(self) -> list[Whole]:
         arrays = self._arrays
-        context = context_of_task(arrays)
         is_unknown = any(math.isnan(x.size) and x.npartitions > 1 for x in arrays)
-        known = running.resolve_all(context, arrays) if is_unknown else arrays
-        return [
-            (_as_chunk(elements, x), _cuts(x, resolved, np.shape(elements)))
-            for x, resolved, elements in zip(arrays, known, running.run(context, known), strict=True)
-        ]
+        with running.with_pool(context_of_task(arrays)) as context:
+            known = running.resolve_all(context, arrays) if is_unknown else arrays
+            return [
+                (_as_chunk(elements, x), _cuts(x, resolved, np.shape(elements)))
+                for x, resolved, elements in zip(arrays, known, running.run(context, known), strict=True)
+            ]
 
 
 def _cuts(x: Array, resolved: Array, shape: tuple[int, ...]) -> list[list[int]]:

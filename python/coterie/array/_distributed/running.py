@@ -8,6 +8,7 @@ import operator
 import warnings
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from itertools import product
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -140,13 +141,25 @@ def dask_sources(
         tasks, (key for call in inputs.values() for key in keys_of(call.function.collection))
     ):
         made[group.key] = Task("Dask", operator.call, Portable(group), *(made[key] for key in group.inputs))
+    return _reading(inputs, made.__getitem__, engine)
+
+
+def key_sources(inputs: Mapping[int, Any]) -> dict[int, Operation]:
+    """Like `dask_sources`, for tasks that are put into the same graph as Dask's tasks, and refer to them by key."""
+    engine: Any = None  # the caller hands the tasks to Dask
+    return _reading(inputs, lambda key: Handle(engine, SimpleNamespace(key=key)), engine)
+
+
+def _reading(
+    inputs: Mapping[int, Any], source_of: Callable[[Hashable], Source], engine: Engine
+) -> dict[int, Operation]:
     sources = {}
     for slot, call in inputs.items():
         pieces = [
             Task(
                 call.name,
                 _as_dask_piece,
-                made[call.function.key(block)],
+                source_of(call.function.key(block)),
                 call.function.convert,
                 block,
                 call.dtype,

@@ -13,7 +13,7 @@ from typing import Any, overload
 import numpy as np
 
 from coterie._coterie import ArrayNode
-from coterie.array._core import calls, chunking, result_chunks
+from coterie.array._core import calls, chunking, result_chunks, tracing
 from coterie.array._core.base import Array, from_node, is_unresolved
 from coterie.array._core.calls import node
 from coterie.array._core.masks import has_mask, is_masked
@@ -681,4 +681,18 @@ def piecewise(x: ArrayLike, condlist: Any, funclist: Sequence[Any], *args: objec
     def apply_each(block: NDArray, *conditions: NDArray) -> NDArray:
         return np.piecewise(block, list(conditions), functions, *args, **kw)
 
-    return updated(apply_each, "piecewise", x, *conditions)
+    if all(tracing.is_traceable(one) for one in functions if callable(one)):
+        return updated(apply_each, "piecewise", x, *conditions)
+    # Any other function may return other elements each time, so it runs once for each chunk.
+    broadcast = (from_node(node(one).broadcast(x.shape), x.chunks, one.dtype) for one in (x, *conditions))
+    inputs: calls.Inputs = [(one, list(range(x.ndim))) for one in broadcast]
+    cuts = list(map(chunking.cuts, x.chunks))
+    return calls.on_blocks(
+        lambda _block, _region, blocks: apply_each(*blocks),
+        "piecewise",
+        inputs,
+        cuts,
+        x.dtype,
+        x.chunks,
+        is_opaque=True,
+    )

@@ -11,7 +11,7 @@ import numpy as np
 from coterie._base.borrowed import dask as borrowed_dask, xarray as borrowed_xarray
 from coterie._distributed.scope import is_instance
 from coterie.array._core import adapters
-from coterie.array._core.base import Array, map_arrays
+from coterie.array._core.base import Array, arrays_in, map_arrays
 from coterie.array._core.context import ComputeContext
 from coterie.array._core.validation import is_from
 from coterie.array._runtime import foreign
@@ -31,6 +31,24 @@ def replaced(change: _Change, args: Any, matches: Callable[[Any], bool] | None =
 def admit_dask_arrays(args: tuple[object, ...]) -> tuple[Any, ...]:
     """Convert the Dask arrays among the arguments, so that they are computed with ours."""
     return map_arrays(foreign.admit, args, _has_numpy_chunks)
+
+
+def all_arrays_in(args: tuple[object, ...]) -> list[Array]:
+    """Return the arrays among the arguments, also those in xarray's objects."""
+    variables: list[Any] = []
+    map_arrays(lambda one: variables.extend(_chunked_variables(one)), args, _is_collection)
+    return [*arrays_in(args), *(one.data for one in variables)]
+
+
+def dask_collections_in(args: tuple[object, ...]) -> list[Any]:
+    """Return Dask's arrays and delayed objects among the arguments."""
+    others: list[Any] = []
+    map_arrays(others.append, args, lambda one: foreign.is_delayed(one) or foreign.is_dask_array(one))
+    return others
+
+
+def _is_collection(thing: object) -> bool:
+    return hasattr(type(thing), "__dask_graph__")
 
 
 def replace_all_arrays(change: _Change, args: tuple[object, ...]) -> tuple[Any, ...]:
@@ -55,7 +73,7 @@ def _has_numpy_chunks(thing: Any) -> bool:
 
 def _chunked_variables(thing: Any) -> list[Any]:
     """Return the variables of an xarray object that hold arrays of this package; none for any other object."""
-    if not hasattr(type(thing), "__dask_graph__") or not is_from(thing, "xarray"):
+    if not _is_collection(thing) or not is_from(thing, "xarray"):
         return []
     if hasattr(type(thing), "variables"):
         variables = thing.variables.values()
@@ -78,7 +96,7 @@ def compute_others(context: ComputeContext, args: tuple[object, ...]) -> tuple[A
             values.update(zip(map(id, group), computer(context, group), strict=True))
         return [values[id(one)] for one in others]
 
-    return tuple(replaced(compute, args, lambda one: hasattr(type(one), "__dask_graph__")))
+    return tuple(replaced(compute, args, _is_collection))
 
 
 def _computer_of(collection: object) -> Callable[[ComputeContext, list[Any]], Sequence[object]]:

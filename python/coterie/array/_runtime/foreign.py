@@ -28,6 +28,7 @@ from coterie.array._core.expressions import (
     operations_of,
 )
 from coterie.array._core.memory import from_numpy
+from coterie.array._core.nested import with_nested
 from coterie.array._core.unresolved import resolved_inputs, steps_of
 from coterie.array._core.validation import check_plain, is_from
 from coterie.array._sources import stored
@@ -120,6 +121,15 @@ def adapters_for(nodes: Sequence[ArrayNode]) -> list[adapters.Adapter]:
     """Return the adapters that expressions need: none, unless they have an input from Dask."""
     functions = functions_in(operations_of(*nodes)) if adapters.DaskInput.instances else []
     return [adapters.dask()] if any(map(adapters.is_needed_by, functions)) else []
+
+
+def shared_work(arrays: Sequence[object], others: Sequence[Any], room: float) -> adapters.SharedWork | None:
+    """Return what arrays share with their inputs from Dask, or with Dask's `others`; None if nothing."""
+    if not others and not adapters.DaskInput.instances:
+        return None
+    own = [one for one in arrays if isinstance(one, Array)]
+    is_mixed = others or any(map(has_dask_input, with_nested(own)))
+    return adapters.dask().shared_work(own, others, room) if is_mixed else None
 
 
 def reads_dask_array(array: Array) -> bool:

@@ -17,6 +17,7 @@ from coterie._base.sizes import parse_bytes
 from coterie._base.warning import warn_caller
 from coterie._coterie import ArrayBlock, ArrayNode, array_compute
 from coterie._distributed import choice
+from coterie._distributed.scope import selected_settings
 from coterie._pool import progress as bars
 from coterie._pool.progress import Watcher
 from coterie.array._core import adapters, calls, default_engines, floating, sharing, spilling
@@ -80,11 +81,12 @@ def compute(
         afterwards, and other objects are returned unchanged.
     scheduler : str or distributed.Client, optional
         As in dask: ``"synchronous"``, ``"sync"`` and ``"single-threaded"`` compute on the calling thread
-        alone. Dask's other local schedulers stand for this machine, and a `distributed.Client` is taken as
-        `engine`. Without an engine, Dask's settings `scheduler` and `num_workers` are the defaults.
+        alone, and ``"threads"`` on this machine's threads. ``"processes"`` starts a pool for the computation, so that
+        functions that hold the GIL use all CPUs. A `distributed.Client` is taken as `engine`. Without an engine,
+        Dask's settings `scheduler` and `num_workers` are the defaults.
     num_workers, threads : int, optional
-        The number of threads; by default one for each CPU that this process may use, and 16 for reading from an
-        object store.
+        The number of threads or processes; by default one for each CPU that this process may use, and 16 threads for
+        reading from an object store.
     memory_limit : int or str, optional
         How much memory the computation may add to that of the process, results included: ``"2 GiB"``. A result
         that does not fit is refused; intermediate data that does not fit is stored in a temporary file.
@@ -101,7 +103,7 @@ def compute(
     resources : dict, optional
         The resources that each task on a cluster needs, such as ``{"GPU": 1}``.
     settings : list of str, optional
-        The modules or globals whose current values a cluster's workers get, as for :func:`coterie.use_engine`.
+        The modules or globals whose current values the worker processes get, as for :func:`coterie.use_engine`.
     **dask
         Settings of dask's schedulers, which have no effect: `pool`, `chunksize`,
         `rerun_exceptions_locally`.
@@ -116,7 +118,8 @@ def compute(
     Raises
     ------
     MemoryError
-        The computation needs more memory than `memory_limit` allows, or than the machine has.
+        The computation needs more memory than `memory_limit` allows, or than the machine has, or its temporary file
+        cannot be written.
 
     Notes
     -----
@@ -133,8 +136,8 @@ def compute(
     array goes to a file if it takes more than half of the limit, or of the machine's or container's memory.
 
     If several steps need the blocks of your function or of a Dask object, as in ``x[x > 0]``, the blocks are kept.
-    Beyond 128 MiB or an eighth of the limit, they go to a temporary file. If that fails, or would take more than half
-    of the free disk space, they are computed again, with a ``RuntimeWarning``. On a cluster, they stay on the workers.
+    Beyond 128 MiB or an eighth of the limit, they go to a temporary file. On a cluster, they stay on the workers. If
+    both the engine and Dask's own tasks need such blocks, this process computes and keeps them.
 
     On a cluster, `memory_limit` raises an error, and `threads` and `num_workers` cause a warning. A task computes
     whole chunks, up to about 100 MB or 1/24 of a worker's memory per thread; until a worker exists, the plan assumes
@@ -176,16 +179,20 @@ def compute(
         **dask,
     }
 
-    def computed(arrays: Sequence[object]) -> tuple[object, ...]:
-        with request(arrays, **options) as context:
-            return run(context, arrays)
-
     if not traverse or all(isinstance(one, Array) for one in args):
-        return computed(args)
+        with request(args, **options) as context:
+            return run(context, args)
     if arrays_in(args):
         args = containers.admit_dask_arrays(args)
-    results = containers.replace_all_arrays(computed, args)
-    return containers.compute_others(context_for([], **options), results)
+    arrays = containers.all_arrays_in(args)
+    with _sharing(context_for(arrays, **options), arrays, containers.dask_collections_in(args)) as context:
+
+        def computed(arrays: Sequence[object]) -> tuple[object, ...]:
+            with _started(context, arrays, options) as own:
+                return run(own, arrays)
+
+        results = containers.replace_all_arrays(computed, args)
+        return containers.compute_others(replace(context_for([], **options), shared=context.shared), results)
 
 
 def persist(*args: object, **settings: Any) -> tuple[Any, ...]:
@@ -215,8 +222,54 @@ def persist(*args: object, **settings: Any) -> tuple[Any, ...]:
 @contextmanager
 def request(arrays: Sequence[object], **settings: Any) -> Iterator[ComputeContext]:
     """Provide the context for computing arrays with these settings of `compute`, and show its progress."""
+    with (
+        _sharing(context_for(arrays, **settings), arrays) as context,
+        _started(context, arrays, settings) as started,
+    ):
+        yield started
+
+
+def _sharing(
+    context: ComputeContext, arrays: Sequence[object], others: Sequence[object] = ()
+) -> contextlib.AbstractContextManager[ComputeContext]:
+    """Provide a context in which the work that arrays share with Dask's tasks runs once."""
+    room = min(spilling.ROOM, context.room / 8)
+    if context.shared is None and (shared := foreign.shared_work(arrays, others, room)) is not None:
+        return _clearing(replace(context, shared=shared), shared)
+    return contextlib.nullcontext(context)
+
+
+@contextmanager
+def _clearing(context: ComputeContext, shared: adapters.SharedWork) -> Iterator[ComputeContext]:
+    try:
+        yield context
+    finally:
+        shared.clear()
+
+
+@contextmanager
+def with_pool(context: ComputeContext) -> Iterator[ComputeContext]:
+    """Provide a context whose engine is a new pool, if the request has asked for processes."""
+    if not context.needs_pool:
+        yield context
+        return
+    from coterie._pool.pool import BagPool  # multiprocessing loads slowly
+
+    settings: Any = context.task_options.get("settings")
+    with BagPool(context.threads, name="array", settings=settings or selected_settings.get()) as pool:
+        yield replace(context, engine=choice.opened(pool), needs_pool=False)
+
+
+@contextmanager
+def _started(
+    context: ComputeContext, arrays: Sequence[object], settings: _Settings
+) -> Iterator[ComputeContext]:
+    """Provide the context with its pool and its progress bar."""
     refuse_in_trace()
-    context = context_for(arrays, **settings)
+    if context.needs_pool and arrays:
+        with with_pool(context) as pooled:
+            yield pooled
+        return
     if context.engine is not None and (settings.get("threads") or settings.get("num_workers")):
         warn_caller("threads= and num_workers= apply only to this machine; an engine uses all its workers")
     if context.engine is not None or context.is_step or not arrays:
@@ -275,9 +328,12 @@ def _new_context(
         pass  # this validates them
     if opened is not None and memory_limit is not None:
         raise ConfigError("memory_limit applies only to this machine; it cannot be combined with engine=")
+    if scheduler in choice.PROCESSES and memory_limit is not None:
+        raise ConfigError(f"memory_limit applies only to threads; leave out scheduler={scheduler!r}")
     return replace(
         local,
         engine=opened,
+        needs_pool=local.needs_pool and opened is None and memory_limit is None,
         is_pinned=memory_limit is not None or scheduler in choice.LOCAL,
         limit=None if memory_limit is None else parse_bytes(memory_limit),
         cluster_progress=progress,
@@ -372,6 +428,8 @@ def _run_expressions(context: ComputeContext, arrays: list[Array]) -> list[NDArr
 def prepare(arrays: list[Array], engine: Engine | None, limit: int | None = None) -> list[ArrayNode]:
     """Return the expressions of resolved arrays, with their inputs arranged for one run."""
     nodes = narrow_reads(with_window_blocks(list(map(node, arrays)), limit, is_local=engine is None))
+    if (context := active_context()) is not None and context.shared is not None:
+        nodes = context.shared.in_nodes(nodes)
     for adapter in foreign.adapters_for(nodes):
         nodes = adapter.prepare(nodes, engine)
     return floating.checked(nodes)
