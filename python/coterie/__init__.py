@@ -129,7 +129,8 @@ if TYPE_CHECKING:
         textbook as textbook,
     )
     from coterie._cluster.client.fence import Fence
-    from coterie._cluster.connect.interface_sync import DatabaseTransaction, connect, recover, transaction
+    from coterie._cluster.connect.client_sync import connect
+    from coterie._cluster.connect.interface_sync import DatabaseTransaction, recover, transaction
     from coterie._cluster.local.cluster import Cluster
     from coterie._cluster.member.embedded import embed
     from coterie._cluster.member.member import Member
@@ -206,7 +207,7 @@ _LAZY_NAMES = {
     "Pool": "coterie._pool.pool",
     "RecoveredPart": "coterie._cluster.recipes.transactions.databases",
     "TaskTimeoutError": "coterie.exceptions",
-    "connect": "coterie._cluster.connect.interface_sync",
+    "connect": "coterie._cluster.connect.client_sync",
     "embed": "coterie._cluster.member.embedded",
     "mapreduce": "coterie.bag._mapreduce",
     "recover": "coterie._cluster.connect.interface_sync",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import gc
 import os
 import sys
 from collections.abc import Sequence
@@ -47,6 +48,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     commands = parser.add_subparsers(dest="command", required=True)
     words = [*(sys.argv[1:] if arguments is None else arguments)]
     named = next((word for word in words if not word.startswith("-")), None)
+    if arguments is None:
+        gc.disable()  # see below
     for name, (module_name, summary) in COMMANDS.items():
         command = commands.add_parser(name, help=summary)
         # For a fast start, import only the requested command. `completion` is the exception: it needs all commands.
@@ -59,6 +62,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
                 words[start:] = command.with_url_option(words[start:])
                 command.set_defaults(command_line=words[start:])
             command.set_defaults(run=getattr(module, f"run_{suffix}"), commands=commands.choices)
+    if arguments is None:
+        # The modules last as long as this process, so the garbage collector need not visit them, not even at exit.
+        gc.freeze()
+        gc.enable()
     args = _parse(parser, words)
     try:
         status: int = args.run(args) or 0

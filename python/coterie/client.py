@@ -103,6 +103,7 @@ __getattr__ = import_on_use(
     dict.fromkeys(__all__, "coterie._cluster.connect.interface_sync")
     | dict.fromkeys(_VALUES, "coterie._cluster.client.values")
     | {
+        "Client": "coterie._cluster.connect.client_sync",  # without the recipes
         "RateDecision": "coterie._cluster.recipes.rates",
         "Rights": "coterie._cluster.client.rules",
         "Steps": "coterie._cluster.client.steps",

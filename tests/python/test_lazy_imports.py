@@ -1,13 +1,14 @@
-"""Which modules `import coterie` loads, and which it does not."""
+"""Which modules a program loads, and which it does not."""
 
 from __future__ import annotations
 
 import os
 import sys
+from pathlib import Path
 
 import pytest
 
-from support.programs import output_of
+from support.programs import output_of, read_program, run_python
 
 # Each of these modules takes longer to import than Coterie itself, and is needed only by some features.
 HEAVY = ["asyncio", "concurrent.futures", "importlib.metadata", "multiprocessing", "numpy", "rich", "tqdm"]
@@ -67,3 +68,73 @@ def test_a_command_imports_no_other_command() -> None:
     seen = modules_after(f"from coterie.__main__ import main; main(['audit', 'verify', {os.devnull!r}])")
     commands = {name for name in seen if name.startswith("coterie._cli.")}
     assert commands == {"coterie._cli._shared", "coterie._cli.audit"}
+
+
+def matching(modules: set[str], parts: str) -> list[str]:
+    """Return the modules whose names contain one of these words."""
+    return sorted(name for name in modules if any(part in name for part in parts.split()))
+
+
+RECIPES = ".objects .caches.results .pickling .recipes.transactions .services_ .barriers_ .mirrors_"
+WORKER = "tasks._worker tasks._draining tasks._planning s_async _serialization coterie._pool cloudpickle"
+
+
+def test_a_script_that_writes_a_key_imports_no_recipe(tmp_path: Path) -> None:
+    seen = modules_after(f"import coterie; coterie.connect({f'local:{tmp_path}'!r}).kv['a'] = '1'")
+    assert "coterie._cluster.connect.local_hosts" in seen
+    assert not matching(seen, f"{RECIPES} recipes.queues .rate_ asyncio hashlib pickle")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("statement", "unneeded"),
+    [
+        ("from coterie.aio import Client, connect", f"{RECIPES} recipes.queues"),
+        ("from coterie.tasks import Tasks", f"{RECIPES} {WORKER} multiprocessing"),
+        ("import coterie._cli.jobs, coterie._cli.workers", f"{RECIPES} tasks._worker tasks._planning"),
+        (
+            "import coterie._cli.keys, coterie._cli.lock, coterie._cli.status",
+            f"{RECIPES} recipes.queues asyncio",
+        ),
+        ("import coterie.__main__", "client_sync"),
+        (
+            "import coterie; coterie.Pool(1).terminate()",
+            "_cluster .settings cloudpickle asyncio logging tempfile",
+        ),
+    ],
+    ids=["asyncio", "tasks", "jobs", "keys", "help", "pool"],
+)
+def test_a_program_imports_only_what_it_uses(statement: str, unneeded: str) -> None:
+    assert not matching(modules_after(statement), unneeded)
+
+
+@pytest.mark.slow
+def test_the_process_of_a_job_imports_neither_the_worker_nor_other_recipes(tmp_path: Path) -> None:
+    (tmp_path / "app.py").write_text("""
+import gc, sys
+from coterie.tasks import Tasks
+tasks = Tasks()
+@tasks.task
+def report():
+    print(gc.isenabled(), *sys.modules)
+""")
+    env = {"COTERIE_URL": f"local:{tmp_path / 'store'}"}
+    output_of("-c", "import app; app.report.enqueue()", env=env, cwd=tmp_path)
+    collects, *seen = output_of("-m", "coterie", "worker", "app", "--burst", env=env, cwd=tmp_path).split()
+    assert collects == "True"
+    assert not matching(set(seen), f"{RECIPES} {WORKER}")
+
+
+@pytest.mark.slow
+@pytest.mark.unix("fork")
+@pytest.mark.parametrize("situation", ["fork", "fork during import"])
+def test_a_forked_child_has_the_modules_that_are_imported_late(situation: str) -> None:
+    done = run_python("-c", read_program(__file__, "use_deferred_modules.py"), situation)
+    assert done.stdout.split() == ["used"], done.stderr
+    assert "Exception ignored" not in done.stderr
+
+
+@pytest.mark.slow
+def test_an_exit_handler_can_be_the_first_to_use_a_recipe() -> None:
+    done = run_python("-c", read_program(__file__, "use_deferred_modules.py"), "exit")
+    assert (done.stdout, done.stderr) == ("used\n", "")

@@ -12,15 +12,16 @@ import shutil
 import sys
 import textwrap
 from collections.abc import Sequence
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from coterie._base.address import without_password
 from coterie._base.system import console
 from coterie._cluster.connect.directories import LocalDirectory
 from coterie._cluster.connect.environment import completed, variable
-from coterie._cluster.connect.interface_sync import connect
-from coterie._cluster.member.dialer import Dialer
 from coterie.exceptions import AuthError, ConfigError, UnavailableError
+
+if TYPE_CHECKING:
+    from coterie._cluster.member.dialer import Dialer
 
 DEFAULT_URL = "coterie://127.0.0.1:7433"
 
@@ -256,6 +257,9 @@ def dialer_of(
 
     For a ``local:`` address, also make sure that its member runs until the program ends.
     """
+    from coterie._cluster.connect.client_sync import connect  # `coterie --help` needs no client
+    from coterie._cluster.member.dialer import Dialer
+
     dialer = Dialer(timeout or args.timeout, args.cluster if cluster is None else cluster, **trust(args, url))
     if (directory := LocalDirectory.of(url or _url_of(args))) is None:
         return dialer

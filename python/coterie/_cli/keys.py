@@ -12,8 +12,8 @@ from typing import Any
 
 from coterie._cli._shared import Parser, complain, counted, positive, require_store, trust, whole_number
 from coterie._cluster.client.values import Entry
+from coterie._cluster.connect.client_sync import Client, connect
 from coterie._cluster.connect.environment import DEFAULTS, completed
-from coterie._cluster.connect.interface_sync import Client, connect
 from coterie.exceptions import ConfigError
 
 # The exit status for a missing key. It is neither 1 nor 2, so that a script can tell a missing key from a failure or a

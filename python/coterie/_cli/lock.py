@@ -7,11 +7,12 @@ import os
 from functools import partial
 from typing import cast
 
+from coterie._base import deferred
 from coterie._base.system import supervision
 from coterie._cli._shared import Parser, complain, positive, with_variables
 from coterie._cli.keys import client_options
 from coterie._cluster.client.locks_sync import Lock, hold_of, was_unavailable, why_unanswered
-from coterie._cluster.connect.interface_sync import connect
+from coterie._cluster.connect.client_sync import connect
 from coterie.exceptions import ConfigError, CoterieError, LockLostError
 
 # The exit statuses: `_BUSY` if another client holds the lock or --wait has run out, and `_LOST` if the lock was lost.
@@ -76,6 +77,7 @@ def run_lock(args: argparse.Namespace) -> int:
     words = args.words[1:] if args.words[0] == "--" else args.words
     if not words:
         raise ConfigError("the command is missing: coterie lock NAME -- COMMAND")
+    deferred.modules.clear()  # the supervisor uses no recipe
     return supervision.in_supervisor(partial(_run_locked, args, words))
 
 

@@ -31,7 +31,8 @@ from coterie._cli._shared import (
     whole_number,
 )
 from coterie._cluster.client.contexts_sync import context_of
-from coterie._cluster.connect.interface_sync import Service, connect
+from coterie._cluster.connect.client_sync import connect
+from coterie._cluster.recipes.services_sync import Service
 from coterie.balance._balancer import follow, service_of
 from coterie.balance._policies import takes_weights
 from coterie.balance._proxy import backup_balancers, stop_accepting

@@ -9,7 +9,7 @@ import json
 from coterie import _coterie
 from coterie._cli._shared import DEFAULT_URL, Parser, default_url, dialer_of, positive, trust
 from coterie._cluster.client.rules import user_name
-from coterie._cluster.connect.interface_sync import Client
+from coterie._cluster.connect.client_sync import Client
 from coterie._cluster.member.reports import report
 from coterie.exceptions import AuthError, ConfigError
 

@@ -14,7 +14,7 @@ from coterie._cli.keys import client_of
 from coterie._cluster.client.keys import RECIPES
 from coterie._cluster.client.rules import ROLES_KEY
 from coterie._cluster.client.values import MemberInfo, Status
-from coterie._cluster.connect.interface_sync import Client
+from coterie._cluster.connect.client_sync import Client
 from coterie._cluster.connect.urls import member_addresses
 from coterie._cluster.member.dialer import Dialer
 from coterie._cluster.member.reports import MemberView, is_full, latest_view, view_of

@@ -26,10 +26,7 @@ from coterie._cluster.connect.directories import LocalDirectory
 from coterie._cluster.connect.environment import variable
 from coterie._cluster.connect.following import connect_following, shared_client
 from coterie.exceptions import ConfigError
-from coterie.tasks import _logs, _worker
-from coterie.tasks._plans import plan_for
 from coterie.tasks._store import worker_client
-from coterie.tasks._worker import Options
 
 _HELP = """
 Runs the jobs of coterie.tasks.Tasks objects, and of a backend of django.tasks, in worker processes.
@@ -71,6 +68,9 @@ def declare_worker(command: Parser) -> None:
 
 def run_worker(args: argparse.Namespace) -> None:
     """Run jobs until a signal arrives."""
+    from coterie.tasks import _logs, _worker  # `jobs` and `workers` use this module without them
+    from coterie.tasks._planning import plan_for
+
     with open_stores(args, runs_jobs=True) as stores:
         _check_portable(stores)
         _logs.set_up(log_to_stderr)  # after the import, so that the module's own configuration wins
@@ -81,7 +81,7 @@ def run_worker(args: argparse.Namespace) -> None:
                 "no other process can enqueue jobs in a memory: store; give both the same address, such as local:DIRECTORY"
             )
         plans = {store: plan_for(store, loader, fork=args.fork) for store, loader in stores.items()}
-        options = Options(
+        options = _worker.Options(
             args.concurrency, args.time_limit, args.max_jobs, args.burst, args.processes, args.metrics
         )
         with signals.stopped_by_signals():

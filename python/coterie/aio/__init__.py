@@ -55,6 +55,7 @@ __all__ = [
 __getattr__ = _import_on_use(
     __name__,
     dict.fromkeys(__all__, "coterie._cluster.connect.interface_async")
+    | dict.fromkeys(["Client", "connect"], "coterie._cluster.connect.client_async")  # without the recipes
     | dict.fromkeys(["Member", "embed"], "coterie._cluster.member.awaitable")
     | {"Proxy": "coterie.aio._proxy"}
     | {"Pool": "coterie._pool.asynchronous"},

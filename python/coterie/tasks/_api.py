@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import concurrent.futures.thread  # noqa: F401 - workers need it, and it cannot be imported during a fork or at exit
 import functools
 import inspect
 import itertools
@@ -12,30 +13,27 @@ from datetime import timedelta, tzinfo
 from math import inf
 from typing import Any, ParamSpec, TypeVar, get_args, overload
 
-from coterie._base import simulated
+from coterie._base import deferred, simulated
 from coterie._base.awaitables import in_thread
 from coterie._base.durations import in_seconds
 from coterie._cluster.client.arguments import refused, seconds, text, whole_number
 from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.client.holds import checked_ttl
 from coterie._cluster.client.keys import prefix_of
-from coterie._cluster.connect.interface_sync import Client, WorkQueue
-from coterie._cluster.recipes.caches.results import DEFAULT_RESERVE
+from coterie._cluster.connect.client_sync import Client
+from coterie._cluster.recipes.caches.budgets import DEFAULT_RESERVE
 from coterie._cluster.recipes.queues.backlog import checked_delay
+from coterie._cluster.recipes.queues.queues_sync import WorkQueue
 from coterie._cluster.recipes.queues.survey import TaskCounts
-from coterie._serialization.settings.named import parse_selection
 from coterie.exceptions import ConfigError
 from coterie.tasks import _framework as framework
 from coterie.tasks._batches import transaction_holds
 from coterie.tasks._cells import may_replace_task, note_task, with_hook
 from coterie.tasks._counts import count_tasks
-from coterie.tasks._draining import Drain
 from coterie.tasks._jobs import Job
 from coterie.tasks._modules import HasStore, running_module
-from coterie.tasks._plans import Plan, plan_for
 from coterie.tasks._records import Failure, JobInfo, failures_of, list_jobs
 from coterie.tasks._schedules import Cron, Scheduler
-from coterie.tasks._simulated import SimulatedJobProcess
 from coterie.tasks._states import JobStatus
 from coterie.tasks._store import (
     DEFAULT_BUDGET,
@@ -45,7 +43,6 @@ from coterie.tasks._store import (
     TaskSpec,
 )
 from coterie.tasks._task import Task, checked_flag
-from coterie.tasks._worker import Options, Worker, log_store, run_worker
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -383,6 +380,13 @@ class Tasks(HasStore):
 
         `Pool` has the rules for ``settings``. A global that an ``around_process`` hook assigns is the process's own.
         """
+        from coterie._serialization.settings.named import parse_selection
+        from coterie.tasks._draining import Drain
+        from coterie.tasks._planning import plan_for
+        from coterie.tasks._plans import Plan
+        from coterie.tasks._simulated import SimulatedJobProcess
+        from coterie.tasks._worker import Options, Worker, log_store, run_worker
+
         options = Options(
             optional_count("concurrency", concurrency),
             optional_seconds("time_limit", time_limit),
@@ -422,11 +426,15 @@ class Tasks(HasStore):
         TaskError
             If the jobs do not come to an end, because a task always enqueues another or postpones itself.
         """
+        from coterie.tasks._draining import Drain
+
         self._release_held_jobs()
         Drain([self._store]).run()
 
     async def adrain(self) -> None:
         """Run all jobs as `drain` does, with their coroutines on the running event loop."""
+        from coterie.tasks._draining import Drain
+
         if self._store.waits_for_commit and framework.chooses_threads():
             await framework.to_async(self._release_held_jobs)()
         await Drain([self._store]).run_in_loop()
@@ -508,3 +516,7 @@ def optional_seconds(name: str, value: float | timedelta | None) -> float | None
 def optional_count(name: str, value: int | None) -> int | None:
     """Return a positive whole number, or None."""
     return None if value is None else whole_number(name, value, 1)
+
+
+# Only coroutines, workers and drains need these modules, and a job's process starts sooner without them.
+deferred.modules += ["coterie.tasks._loops", "coterie.tasks._planning", "coterie.tasks._worker"]

@@ -14,7 +14,7 @@ from coterie._cluster.client.cores import STEPS_MAX
 from coterie._cluster.recipes.queues.backlog import REQUEST_MAX, At, with_rules
 from coterie._cluster.recipes.queues.workers import BATCH_MAX
 from coterie.exceptions import ConfigError, CoterieError, RequestError, TaskError, UnavailableError
-from coterie.tasks import _framework as framework, _loops as loops
+from coterie.tasks import _framework as framework
 from coterie.tasks._current import current_run
 from coterie.tasks._new_jobs import ARGUMENTS_MAX, NewJob
 from coterie.tasks._store import JobStore, TaskSpec
@@ -79,8 +79,10 @@ class Batches:
         # A process whose client is in its worker has only a blocking pipe.
         if self._foreign_records or self._store.forward is not None:
             return await in_thread(self.store)
+        from coterie.tasks._loops import enqueue  # the client for event loops is slow to import
+
         for batch in self._split():
-            self._note_stored(batch, await loops.enqueue(self._store, batch))
+            self._note_stored(batch, await enqueue(self._store, batch))
         return self._ids
 
     @contextlib.contextmanager

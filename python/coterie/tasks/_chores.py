@@ -12,7 +12,6 @@ from math import inf
 from typing import Any, NamedTuple
 
 from coterie._cluster.client.cores import Compare, Step
-from coterie._cluster.connect.interface_sync import WorkQueue
 from coterie._cluster.recipes.queues.backlog import (
     Return,
     Rewrite,
@@ -24,7 +23,7 @@ from coterie._cluster.recipes.queues.backlog import (
     with_rules,
 )
 from coterie._cluster.recipes.queues.choosers_sync import CopyChooser
-from coterie._cluster.recipes.queues.queues_sync import consumer_of
+from coterie._cluster.recipes.queues.queues_sync import WorkQueue, consumer_of
 from coterie._cluster.recipes.queues.scheduling import Links
 from coterie.exceptions import QuotaError
 from coterie.tasks import _endings as endings, _steering as steering

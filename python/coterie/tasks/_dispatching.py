@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from queue import Empty, SimpleQueue
 from typing import Any
 
-from coterie._cluster.connect.interface_sync import WorkItem
 from coterie._cluster.recipes.queues.items import return_later, stored_item_of
+from coterie._cluster.recipes.queues.queues_sync import WorkItem
 from coterie._cluster.recipes.queues.workers import Result
 from coterie.exceptions import WorkerDiedError
 from coterie.tasks._processes import JobProcess, Loss

@@ -34,14 +34,13 @@ from django.utils.json import normalize_json
 from django.utils.module_loading import import_string
 
 from coterie._cluster.client.arguments import refused
+from coterie._cluster.connect.client_sync import Client
 from coterie._cluster.connect.following import has_shared_client, shared_client
-from coterie._cluster.connect.interface_sync import Client
 from coterie._cluster.recipes.queues.backlog import Retries, checked_delay, described
 from coterie.exceptions import ConfigError
 from coterie.tasks import _django_holds as holds, _framework as framework
 from coterie.tasks._api import new_store, optional_count, optional_seconds
 from coterie.tasks._current import current_run
-from coterie.tasks._draining import Drain
 from coterie.tasks._running import encoded_result, is_final, outcome_of, postponement
 from coterie.tasks._states import JobState
 from coterie.tasks._store import (
@@ -179,11 +178,15 @@ class DjangoBackend(BaseTaskBackend):  # type: ignore[misc]
     def drain(self) -> None:
         """Run all jobs of this backend in this process, as `Tasks.drain` does."""
         holds.release_all()
+        from coterie.tasks._draining import Drain
+
         Drain(self._all_stores()).run()
 
     async def adrain(self) -> None:
         """Run all jobs as `drain` does, with their coroutines on the running event loop."""
         await sync_to_async(holds.release_all)()
+        from coterie.tasks._draining import Drain
+
         await Drain(self._all_stores()).run_in_loop()
 
     def store(self, queue: str) -> _QueueStore:

@@ -10,8 +10,8 @@ from typing import Any
 from django.test.runner import DiscoverRunner, ParallelTestSuite, RemoteTestResult, RemoteTestRunner
 
 from coterie._cluster.client.keys import RECIPES
+from coterie._cluster.connect.client_sync import Client, connect
 from coterie._cluster.connect.following import test_client
-from coterie._cluster.connect.interface_sync import Client, connect
 
 # A key, its value and its time to live.
 _Key = tuple[bytes, bytes, float]

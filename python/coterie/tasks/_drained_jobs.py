@@ -14,8 +14,8 @@ from coterie._base.borrowed import stdlib
 from coterie._cluster.client.connections import origin_of
 from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.client.values import Entry
-from coterie._cluster.connect.interface_sync import WorkItem
 from coterie._cluster.recipes.queues.backlog import Layout, StoredItem
+from coterie._cluster.recipes.queues.queues_sync import WorkItem
 from coterie._cluster.recipes.queues.scheduling import Backlog, Profile, new_request
 from coterie._cluster.recipes.queues.tested import enqueue_listeners
 from coterie._cluster.recipes.queues.workers import take_exactly, take_nothing

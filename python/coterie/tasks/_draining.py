@@ -16,8 +16,8 @@ from typing import Any
 
 from coterie._base import simulated
 from coterie._base.system import signals
-from coterie._cluster.connect.interface_sync import WorkQueue
 from coterie._cluster.recipes.queues.backlog import StoredItem, rules_of, task_of
+from coterie._cluster.recipes.queues.queues_sync import WorkQueue
 from coterie._cluster.recipes.queues.tested import enqueue_listeners
 from coterie.exceptions import CoterieError, TaskError
 from coterie.tasks import _framework as framework

@@ -11,7 +11,6 @@ from coterie._cluster.client.arguments import wait_timeout
 from coterie._cluster.client.contexts_sync import context_of
 from coterie.tasks import (
     _framework as framework,
-    _loops as loops,
     _requests_sync as requests,
     _steering as steering,
 )
@@ -93,7 +92,9 @@ class Job(JobReference, Generic[R]):
             await framework.to_async(self._release)()
         if (run := self._endangered_run()) is not None and limit != 0:
             await in_thread(functools.partial(self._refuse_to_wait, run))
-        return cast("R", await loops.wait_for_result(self._store, self.id, limit))
+        from coterie.tasks._loops import wait_for_result  # the client for event loops is slow to import
+
+        return cast("R", await wait_for_result(self._store, self.id, limit))
 
     def _release(self) -> None:
         """End the holds of this thread's transaction, or it would wait for itself. The job may need the others."""

@@ -9,9 +9,6 @@ import sys
 from collections.abc import Callable
 from typing import NamedTuple
 
-from coterie._pool.functions import dump_by_value
-from coterie._serialization.namespaces import WorkerNamespace
-
 
 def set_up(configure: Callable[[], object]) -> None:
     """Call `configure`, which gives the root logger a handler if it has none. That handler repeats no line."""
@@ -109,6 +106,9 @@ def _list_handlers(logger: logging.Logger) -> list[logging.Handler]:
 
 
 def _describe_handler(handler: logging.Handler) -> _Handler:
+    from coterie._pool.functions import dump_by_value  # the processes of `coterie worker` do not need it
+    from coterie._serialization.namespaces import WorkerNamespace
+
     kind = type(handler)
     streams = {id(sys.stdout): "stdout", id(sys.stderr): "stderr"}
     target = getattr(handler, "baseFilename", None) or streams.get(id(getattr(handler, "stream", ...)), "")

@@ -413,5 +413,7 @@ def _outcome_of_time_limit(slot: _Slot, stack: Stack) -> Outcome:
 def _arguments(numbers: Sequence[int]) -> list[str]:
     """Return the arguments of an interpreter that runs `_child.main`, with this one's flags and path."""
     path = [*map(os.fspath, sys.path)]
-    code = f"import sys; sys.path[:] = {path!a}; from {_child.__name__} import main; main({numbers})"
+    # These modules last as long as the process, so the garbage collector need not visit them, not even at exit.
+    load = f"gc.disable(); from {_child.__name__} import main; gc.freeze(); gc.enable()"
+    code = f"import gc, sys; sys.path[:] = {path!a}; {load}; main({numbers})"
     return [*stdlib.interpreter_flags(), "-c", code]

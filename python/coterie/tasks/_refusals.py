@@ -9,7 +9,6 @@ import time
 from math import inf
 
 from coterie._cluster.client.cores import OUTAGES
-from coterie._cluster.connect.interface_sync import WorkItem
 from coterie._cluster.recipes.queues.backlog import (
     Return,
     due_after,
@@ -17,7 +16,7 @@ from coterie._cluster.recipes.queues.backlog import (
     unchanged,
 )
 from coterie._cluster.recipes.queues.items import stored_item_of
-from coterie._cluster.recipes.queues.queues_sync import end_item
+from coterie._cluster.recipes.queues.queues_sync import WorkItem, end_item
 from coterie.exceptions import (
     RequestError,
 )

@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from coterie._cluster.client.cores import OUTAGES, STEPS_MAX, Compare, Step
-from coterie._cluster.connect.interface_sync import WorkItem
 from coterie._cluster.recipes.queues.backlog import (
     Rewrite,
     StoredItem,
@@ -19,7 +18,7 @@ from coterie._cluster.recipes.queues.backlog import (
     unchanged,
 )
 from coterie._cluster.recipes.queues.items import stored_item_of
-from coterie._cluster.recipes.queues.queues_sync import end_item
+from coterie._cluster.recipes.queues.queues_sync import WorkItem, end_item
 from coterie.exceptions import (
     LockLostError,
     QuotaError,

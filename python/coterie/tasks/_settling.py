@@ -14,8 +14,7 @@ from typing import Any
 
 from coterie._cluster.client.cores import OUTAGES
 from coterie._cluster.client.threads import try_spawn
-from coterie._cluster.connect.interface_sync import WorkItem, WorkQueue
-from coterie._cluster.recipes.caches.results import size_of
+from coterie._cluster.recipes.caches.budgets import size_of
 from coterie._cluster.recipes.followers_sync import persist
 from coterie._cluster.recipes.queues.backlog import (
     REQUEST_MAX,
@@ -27,7 +26,7 @@ from coterie._cluster.recipes.queues.backlog import (
     task_of,
 )
 from coterie._cluster.recipes.queues.items import count_as_try, return_later, stored_item_of
-from coterie._cluster.recipes.queues.queues_sync import consumer_of, end_item
+from coterie._cluster.recipes.queues.queues_sync import WorkItem, WorkQueue, consumer_of, end_item
 from coterie._cluster.recipes.queues.workers import BATCH_MAX, BatchTaker, Result
 from coterie.exceptions import (
     CompactedError,

@@ -35,6 +35,7 @@ from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.client.cores import Compare, Step, TransactionReply
 from coterie._cluster.client.holds import checked_ttl
 from coterie._cluster.client.keys import prefix_of
+from coterie._cluster.connect.client_sync import Client, connect
 from coterie._cluster.connect.directories import LocalDirectory
 from coterie._cluster.connect.environment import variable
 from coterie._cluster.connect.following import (
@@ -43,12 +44,11 @@ from coterie._cluster.connect.following import (
     shared_client,
     test_client,
 )
-from coterie._cluster.connect.interface_sync import Client, WorkQueue, connect
-from coterie._cluster.recipes.caches.results import DEFAULT_RESERVE, Budget, size_of
+from coterie._cluster.recipes.caches.budgets import DEFAULT_RESERVE, Budget, size_of
 from coterie._cluster.recipes.followers_sync import delete_each
 from coterie._cluster.recipes.queues.backlog import Layout, StoredItem, line_of, unchanged
 from coterie._cluster.recipes.queues.producers_sync import Producer
-from coterie._cluster.recipes.queues.queues_sync import producer_of
+from coterie._cluster.recipes.queues.queues_sync import WorkQueue, producer_of
 from coterie._cluster.recipes.queues.scheduling import Profile, RateRule
 from coterie._cluster.recipes.queues.tested import note_enqueued
 from coterie._cluster.recipes.queues.workers import open_with_profile

@@ -84,7 +84,7 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 
 def _note_author(session: pytest.Session) -> None:
     """Attribute the latest writes to what is running."""
-    if session in _running and "coterie._cluster.connect.interface_sync" in sys.modules:
+    if session in _running and "coterie._cluster.client.connections" in sys.modules:
         from coterie.testing._stores import note_author  # the extension is loaded by now
 
         note_author(_running[session][-1])

@@ -10,8 +10,8 @@ import bisect
 import weakref
 from typing import Any
 
+from coterie._cluster.client.connections import connectors
 from coterie._cluster.client.keyvalue_sync import KeyValue
-from coterie._cluster.recipes.caches.results import origins
 from coterie.testing import _options
 
 _TIMEOUT = 10.0
@@ -29,7 +29,7 @@ def memory_of(client: Any) -> KeyValue | None:
 
 def note_author(author: object) -> None:
     """Attribute to a fixture or a test what has been written since the last call."""
-    for client in [*origins]:
+    for client in [*connectors]:
         if (kv := memory_of(client)) is not None:
             authors = _authors.setdefault(client, [])
             revision = kv.range("", limit=1).revision

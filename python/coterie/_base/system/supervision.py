@@ -215,6 +215,7 @@ else:
 
         def _follow(self, hold: Hold, kill_after: float) -> int | None:
             was_asked_to_stop = False
+            pause = _POLL_INTERVAL / 16  # many commands end at once
             while True:
                 if self._is_ending(hold, kill_after):
                     self._end(min(kill_after, self._expires_at - _KILL_MARGIN - now()))
@@ -238,7 +239,8 @@ else:
                     if was_asked_to_stop or os.WIFSIGNALED(self._status):
                         self._end(min(kill_after, self._expires_at - _KILL_MARGIN - now()))
                     return _shell_status(self._status)
-                hold.wait_lost(_POLL_INTERVAL)
+                hold.wait_lost(pause)
+                pause = min(2 * pause, _POLL_INTERVAL)
 
         def _is_ending(self, hold: Hold, kill_after: float) -> bool:
             """Return whether the lock is lost, or has only the time left that ending the command may take."""

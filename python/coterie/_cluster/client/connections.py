@@ -24,6 +24,8 @@ _connections: weakref.WeakSet[Connection[Any]] = weakref.WeakSet()
 # because closing a copy must not close the original.
 _clients: weakref.WeakValueDictionary[bytes, PortableClient] = weakref.WeakValueDictionary()
 _unpickled: dict[bytes, PortableClient] = {}
+#: For each client that `connect` has created: its process id, and a function that creates an equivalent client.
+connectors = weakref.WeakKeyDictionary[object, tuple[int, Callable[[], object]]]()
 #: Held while opening a client, its core or a shared object. The list lets a forked child replace the lock.
 opening = [threading.RLock()]
 # The client cores inherited from the parent process. They are kept alive, because freeing one could close a

@@ -9,14 +9,21 @@ import weakref
 from collections.abc import Awaitable, Callable, Iterable
 from datetime import timedelta
 from operator import methodcaller
-from typing import Any, Literal, ParamSpec, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Literal, ParamSpec, Self, TypeVar, cast, overload
 
-from coterie._base import simulated
+from coterie._base import deferred, simulated
 from coterie._base.durations import in_seconds
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import File, refused, text, whole_number
 from coterie._cluster.client.bases import Reentrance
-from coterie._cluster.client.connections import Connection, Origin, connection_of, opening, origin_of
+from coterie._cluster.client.connections import (
+    Connection,
+    Origin,
+    connection_of,
+    connectors,
+    opening,
+    origin_of,
+)
 from coterie._cluster.client.contexts_async import BaseClient
 from coterie._cluster.client.elections_async import Election
 from coterie._cluster.client.holders import QUEUES_PREFIX, lock_infos
@@ -34,27 +41,21 @@ from coterie._cluster.connect.environment import DEFAULTS
 from coterie._cluster.connect.following_cores import open_following
 from coterie._cluster.connect.hosted_async import open_hosted
 from coterie._cluster.connect.urls import capabilities_of, open_core, origin_for
-from coterie._cluster.recipes.barriers_async import ClusterBarrier
-from coterie._cluster.recipes.caches.caches_async import cached, origins
-from coterie._cluster.recipes.caches.interface_async import CachedFunction
 from coterie._cluster.recipes.copies import at_fork, start_over
-from coterie._cluster.recipes.counters import Tally
 from coterie._cluster.recipes.followers_async import Follower, Source, flush_all
-from coterie._cluster.recipes.mirror_views import MirrorView
-from coterie._cluster.recipes.mirrors_async import Mirror
-from coterie._cluster.recipes.objects.calls_async import ObjectFollower
-from coterie._cluster.recipes.objects.objects_async import (
-    SharedCounter,
-    check_flags,
-    open_object,
-    shared_object,
-)
-from coterie._cluster.recipes.objects.replicas import Replica
-from coterie._cluster.recipes.queues.consumers_async import QueueConsumer, Siblings
-from coterie._cluster.recipes.queues.queues_async import WorkQueue, queue_of
-from coterie._cluster.recipes.rate_limits_async import RateLimit
-from coterie._cluster.recipes.services_async import Service, ServiceFollower, resume_balancers
 from coterie.exceptions import RequestError
+
+if TYPE_CHECKING:
+    # A recipe is imported by the method that opens it, so that a program starts sooner.
+    from coterie._cluster.recipes.barriers_async import ClusterBarrier
+    from coterie._cluster.recipes.caches.interface_async import CachedFunction
+    from coterie._cluster.recipes.mirrors_async import Mirror
+    from coterie._cluster.recipes.objects.calls_async import ObjectFollower
+    from coterie._cluster.recipes.objects.objects_async import SharedCounter
+    from coterie._cluster.recipes.queues.consumers_async import Siblings
+    from coterie._cluster.recipes.queues.queues_async import WorkQueue
+    from coterie._cluster.recipes.rate_limits_async import RateLimit
+    from coterie._cluster.recipes.services_async import Service, ServiceFollower
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -218,7 +219,7 @@ def open_client(origin: Origin) -> Client:
         connection_of(client).opened()  # so that wrong settings are reported here
         return client
 
-    origins[client := new_client()] = os.getpid(), new_client
+    connectors[client := new_client()] = os.getpid(), new_client
     return client
 
 
@@ -405,6 +406,8 @@ class Client(BaseClient):
         RequestError
             If the backend has no keys that expire.
         """
+        from coterie._cluster.recipes.rate_limits_async import RateLimit
+
         return RateLimit(self, name, n, per)
 
     async def locks(self, prefix: Key = "", *, timeout: float | timedelta | None = None) -> list[LockInfo]:
@@ -477,6 +480,9 @@ class Client(BaseClient):
 
     async def mirror(self, prefix: Key) -> Mirror:
         """Return a read-only local copy of all keys that start with `prefix`. The copy stays up to date."""
+        from coterie._cluster.recipes.mirror_views import MirrorView
+        from coterie._cluster.recipes.mirrors_async import Mirror
+
         view = MirrorView(prefix)
         return Mirror(await Follower(self._context(), view.prefix, view).follow(), view)
 
@@ -541,6 +547,9 @@ class Client(BaseClient):
         placeholder has the stored fields, or the ``name`` of the enum member. Replace or delete it. A removed class
         must stay importable until the migration has run.
         """
+        from coterie._cluster.recipes.objects.objects_async import check_flags, open_object
+        from coterie._cluster.recipes.objects.replicas import Replica
+
         modes = {"linearizable": linearizable, "replay": replay}
         check_flags(**modes, check_methods=check_methods)
         options: dict[str, Any] = {
@@ -577,6 +586,11 @@ class Client(BaseClient):
         >>> asyncio.run(main())
         3 3
         """
+        from coterie._cluster.recipes.counters import Tally
+        from coterie._cluster.recipes.objects.calls_async import ObjectFollower
+        from coterie._cluster.recipes.objects.objects_async import check_flags, shared_object
+        from coterie._cluster.recipes.objects.replicas import Replica
+
         check_flags(linearizable=linearizable)
         follower = self._counters.get(text("name", name))
         if follower is None or not await follower.is_current():
@@ -606,6 +620,8 @@ class Client(BaseClient):
         After the cluster is restored from a backup, ``coterie proxy`` keeps its old backends until the first server
         registers again. It then uses only the registered servers, so restart them all together.
         """
+        from coterie._cluster.recipes.services_async import Service, ServiceFollower
+
         return Service(
             await ServiceFollower(self._context(), name, in_seconds(ttl), self._registered).follow()
         )
@@ -635,6 +651,9 @@ class Client(BaseClient):
             Seconds to wait before the second try, the third try, and so on. The last number applies to all
             later tries. The item of a consumer that has died is available again without a delay.
         """
+        from coterie._cluster.recipes.queues.consumers_async import QueueConsumer
+        from coterie._cluster.recipes.queues.queues_async import queue_of
+
         if not isinstance(retry_delays, Iterable):
             raise refused("retry_delays", retry_delays, "a list of seconds, such as [1, 10, 60]")
         # Reuse the object for the same name and settings, because each object costs a lease and a watch.
@@ -653,6 +672,8 @@ class Client(BaseClient):
 
     def barrier(self, name: str, parties: int, *, ttl: float | timedelta = 10.0) -> ClusterBarrier:
         """Return a barrier, at which processes wait until `parties` of them have arrived. `ttl` is as for `lock`."""
+        from coterie._cluster.recipes.barriers_async import ClusterBarrier
+
         return ClusterBarrier(self._context(), name, parties, ttl)
 
     def cached(
@@ -724,6 +745,8 @@ class Client(BaseClient):
         computing
         9 9
         """
+        from coterie._cluster.recipes.caches.caches_async import cached
+
         return cached(self, name, ttl, stale, budget, ignore)
 
     async def delete(
@@ -818,9 +841,18 @@ class Client(BaseClient):
 
     async def __aenter__(self) -> Self:
         if isinstance(self._core, Connection) and self._core.can_reopen():
+            from coterie._cluster.recipes.services_async import resume_balancers
+
             await self._reopen()
             await resume_balancers(self._core)
         return self
 
     async def __aexit__(self, *_: builtins.object) -> None:
         await self.close()
+
+
+deferred.modules += [
+    "coterie._cluster.connect.interface_async",
+    "coterie._cluster.recipes.caches.caches_async",
+    "coterie._cluster.recipes.counters",
+]

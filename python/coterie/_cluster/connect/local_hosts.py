@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 import logging
-import secrets
+import os
 import socket
 import time
 import weakref
@@ -196,7 +196,7 @@ class LocalHost(Host[_coterie.MemberCore]):
         # A copy of a directory gets a new secret along with its new ports, so the original's member is a stranger to it.
         ports = self._own_ports()
         if not ports or not self._local.secret_file.exists():
-            write_durably(self._local.secret_file, secrets.token_hex(32).encode())
+            write_durably(self._local.secret_file, os.urandom(32).hex().encode())
         # The directory is often inside a project. Its secret and its data must not be committed.
         if not (ignored := self._local.path / ".gitignore").exists():
             write_durably(ignored, b"*\n")

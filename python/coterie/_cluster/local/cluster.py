@@ -25,7 +25,7 @@ from coterie._base.system.files import create_private_file, make_private_directo
 from coterie._cluster.client.arguments import directory_path, seconds, whole_number
 from coterie._cluster.client.membership import MemberName
 from coterie._cluster.client.values import MemberInfo
-from coterie._cluster.connect.interface_sync import Client, connect
+from coterie._cluster.connect.client_sync import Client, connect
 from coterie._cluster.local.display import Dashboard, dashboard_link, members_table
 from coterie._cluster.member.dialer import Dialer
 from coterie._cluster.member.member import Member, runtime_of

@@ -11,9 +11,9 @@ from coterie._base.address import join_host_port, split_host_port
 from coterie._base.system import forks
 from coterie._cluster.client.arguments import address, directory_path, peer_addresses, refused
 from coterie._cluster.client.connections import Origin, connection_of
+from coterie._cluster.connect.client_sync import Client
 from coterie._cluster.connect.environment import DEFAULTS, completed, variable
 from coterie._cluster.connect.hosts import Host
-from coterie._cluster.connect.interface_sync import Client
 from coterie._cluster.connect.urls import anchored, member_addresses
 from coterie._cluster.member.member import Member, runtime_of
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 
-from coterie._cluster.connect.interface_sync import connect
+from coterie._cluster.connect.client_sync import connect
 from coterie._cluster.member import reports
 from coterie._cluster.member.member import Member, runtime_of
 from coterie.exceptions import AuthError, CoterieError

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from coterie._base.system import forks
 from coterie._cluster.client.values import MemberInfo, members_of
-from coterie._cluster.connect.interface_sync import Client
+from coterie._cluster.connect.client_sync import Client
 from coterie._cluster.connect.urls import member_addresses
 from coterie._cluster.member import directories
 from coterie._cluster.member.dialer import Dialer

@@ -25,8 +25,9 @@ from coterie._cluster.client.arguments import (
     whole_number,
 )
 from coterie._cluster.client.kept import keep_with_core, let_go_of_core
+from coterie._cluster.client.members_sync import Members
+from coterie._cluster.connect.client_sync import Client
 from coterie._cluster.connect.environment import secret_in
-from coterie._cluster.connect.interface_sync import Client, Members
 from coterie._cluster.connect.urls import member_addresses
 from coterie._cluster.member import defaults
 from coterie._cluster.member.dialer import Dialer

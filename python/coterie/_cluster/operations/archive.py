@@ -15,9 +15,11 @@ from pathlib import Path
 from typing import NoReturn
 
 from coterie._cluster.client.contexts_sync import context_of
+from coterie._cluster.client.locks_sync import Lock
 from coterie._cluster.client.rules import ROLES_KEY
 from coterie._cluster.client.values import Event
-from coterie._cluster.connect.interface_sync import Client, Lock, Watch, connect
+from coterie._cluster.client.watches_sync import Watch
+from coterie._cluster.connect.client_sync import Client, connect
 from coterie._cluster.member.dialer import Dialer
 from coterie._cluster.member.reports import ARCHIVE, store_status
 from coterie._cluster.operations.archive_files import (

@@ -8,7 +8,6 @@ import os
 import pickle
 import subprocess
 import sys
-import tempfile
 import time
 from collections import Counter
 from collections.abc import Container, Mapping
@@ -67,6 +66,8 @@ def _compare_with_import(
 def _import_elsewhere(first: Import, wanted: set[str]) -> dict[str, Digests]:
     if getattr(sys, "frozen", False):  # its executable would run the program
         return {}
+    import tempfile  # it loads slowly, and workers do not need it
+
     with tempfile.TemporaryDirectory() as directory:
         request, reply = Path(directory, "request"), Path(directory, "reply")
         preparation = stdlib.preparation_without_script("second import")

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from importlib.machinery import ModuleSpec
 from typing import Any
 
+from coterie._base import deferred
 from coterie._base.borrowed import stdlib
 from coterie._cluster.client.bases import ClientState
 from coterie.exceptions import ConfigError
@@ -103,6 +104,7 @@ class Runner(contextlib.ExitStack):
         )
 
     def __enter__(self) -> Runner:  # noqa: PYI034 - it has no subclasses
+        deferred.import_all()  # or the first run would differ from the others
         with contextlib.ExitStack() as preparations:
             preparations.enter_context(self._resets).add_django()
             # The guard outlasts the patches, because it waits for real threads.

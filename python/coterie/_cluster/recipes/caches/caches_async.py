@@ -24,7 +24,8 @@ from coterie._cluster.client.rules import NO_RECORDS
 from coterie._cluster.client.tasks import OPERATORS_WAIT, owner, sleep, try_spawn
 from coterie._cluster.client.transactions_async import Transaction
 from coterie._cluster.recipes.caches import results
-from coterie._cluster.recipes.caches.results import Budget, Cache, Call, Keys, Stored, log
+from coterie._cluster.recipes.caches.budgets import Budget, size_of
+from coterie._cluster.recipes.caches.results import Cache, Call, Keys, Stored, log
 from coterie._cluster.recipes.objects.methods import Arguments, Keywords
 from coterie.exceptions import CoterieError, LockLostError, QuotaError, RequestError, StoppedError
 
@@ -44,9 +45,6 @@ _RETRY_INTERVAL = 0.1
 _FAILED = b"failed"
 # The errors after which a cached function computes its result locally.
 _TROUBLE = (*OUTAGES, LockLostError, QuotaError)
-
-#: Maps each client to the function that recreates it in a forked child. `connect` adds the entries.
-origins = results.origins
 
 _Function = Callable[..., Awaitable[object]]
 _Compute = Callable[[], Awaitable[None]]
@@ -238,7 +236,7 @@ class _Cache(Cache[BaseClient]):
             await compute()
             record = call.record()
             values = {call.key: record} | dict.fromkeys(call.links_to(call.key), call.link_value(record))
-            has_failed = not await self._make_room(context, sum(starmap(results.size_of, values.items())))
+            has_failed = not await self._make_room(context, sum(starmap(size_of, values.items())))
             if not has_failed:
                 write = context.kv.transaction().require(call.marker, mod_revision=revision)
                 for key in (call.marker, *call.links_to(call.marker)):

@@ -1,4 +1,4 @@
-"""The keys, the stored format and the budget of a cached function's results. Without I/O.
+"""The keys and the stored format of a cached function's results. Without I/O.
 
 A result's key is the digest of its arguments' pickle, so a hit is one read. Equal arguments may have other pickles, but
 they have one *plain form*. A result or a marker of arguments that are not in that form has a *link*, by which `invalidate`
@@ -14,7 +14,6 @@ import inspect
 import logging
 import os
 import re
-import secrets
 import time
 import weakref
 from collections.abc import Callable, Iterable
@@ -23,9 +22,14 @@ from types import FunctionType, MethodType
 from typing import Any, Final, Generic, NamedTuple, TypeVar, cast
 
 from coterie._base.former import keep_pickled_paths
-from coterie._base.sizes import parse_bytes
 from coterie._cluster.client.arguments import refused
+from coterie._cluster.client.connections import connectors
 from coterie._cluster.client.values import Entry
+from coterie._cluster.recipes.caches.budgets import (
+    DEFAULT_RESERVE as DEFAULT_RESERVE,  # noqa: PLC0414 - for `coterie.django`
+    Budget as Budget,  # noqa: PLC0414 - for `coterie.django`
+    size_of as size_of,  # noqa: PLC0414 - for `coterie.django`
+)
 from coterie._cluster.recipes.caches.equality import plain_digest
 from coterie._cluster.recipes.caches.names import Identity
 from coterie._cluster.recipes.objects.methods import Arguments, Keywords
@@ -45,25 +49,14 @@ _LINK = "-"
 # The line in a result or a marker that names its function and its lifetime. Earlier releases write none, and skip it.
 _LABEL = b"\ncached by "
 _LABEL_FIELDS = re.compile(_LABEL + rb"(\w{16}) for ([\d.e+-]+|inf)\n")
-#: The fraction of the store's quota that jobs and Django's caches leave free for locks and other keys.
-DEFAULT_RESERVE = 1 / 8
 # Seconds after which a `COMPUTING` key is assumed to have been left behind by a dead process.
 _LONGEST_COMPUTATION = 3600.0
-# The fraction of the store's free space that one cache may use. Some space then stays free, no matter how
-# many caches there are.
-_FREE_SHARE = 1 / 8
-# The fraction of the budget that an eviction frees. A process may store that much before it evicts again.
-_SLACK = 1 / 4
-# The approximate bytes that the store needs for a key, in addition to its name and its value.
-_KEY_OVERHEAD = 100
 # The replacements for ignored variadic arguments. Other ignored arguments become None.
 _EMPTY: dict[object, object] = {inspect.Parameter.VAR_POSITIONAL: (), inspect.Parameter.VAR_KEYWORD: {}}
 _DATA = (int, float, str, bytes, tuple, frozenset, list, dict)
 
 _Client = TypeVar("_Client")
 
-#: For each client that `connect` has created: its process id, and a function that creates an equivalent client.
-origins = weakref.WeakKeyDictionary[object, tuple[int, Callable[[], object]]]()
 # In a forked child, each inherited client gets a replacement. Maps a client to its replacements, by process id.
 _heirs = weakref.WeakKeyDictionary[object, dict[int, object]]()
 
@@ -275,59 +268,6 @@ class Stored(NamedTuple):
         return self.age >= (max(age_max, self.lifetime) if self.is_result else _LONGEST_COMPUTATION)
 
 
-class Budget:
-    """Decides when a process evicts results, and which.
-
-    No key stores the total size, because all callers would contend for that key. Instead, a process measures the cache
-    each time it has stored a quarter of the budget, and evicts results until a quarter of the budget is free.
-    """
-
-    def __init__(self, budget: int | str) -> None:
-        try:
-            self._bytes = 0 if isinstance(budget, bool) else parse_bytes(budget)
-        except (OverflowError, TypeError, ValueError):
-            self._bytes = 0
-        if self._bytes <= 0:
-            raise refused("budget", budget, 'a positive number of bytes, or a size such as "64 MiB"')
-        #: The store's quota (0 if it is unknown), its free bytes, and when they were measured.
-        self.quota = 0.0
-        self.free = inf
-        self.measured = -inf
-        # A process id, and the fraction of the budget which that process has stored since its last eviction.
-        self._process = 0
-        self._used = 0.0
-
-    @property
-    def limit(self) -> float:
-        """The bytes that the results may take now."""
-        return max(1, min(self._bytes, self.free * _FREE_SHARE))
-
-    def spend(self, size: int) -> bool:
-        """Count a new result, and return whether to evict before it is stored."""
-        if self._process != os.getpid():
-            # Start from a random value, so that evictions happen even if each process stores very little.
-            self._used = _SLACK * secrets.SystemRandom().random()
-            self._process = os.getpid()
-        share = size / self.limit
-        is_due = self._used + share > _SLACK
-        self._used = share if is_due else self._used + share
-        return is_due
-
-    def kept(self, size: int) -> float:
-        """Return the bytes that an eviction leaves, before a result of this size is stored."""
-        return min(self.limit * (1 - _SLACK), self.limit - size * (size <= self.limit))
-
-    def evicted(self, stored: list[Stored], size: int, age_max: float) -> list[bytes]:
-        """Return the keys to delete before a result of this size is stored: expired ones, and the oldest."""
-        room = self.kept(size)
-        keys = []
-        for each in sorted(stored):
-            room -= each.size
-            if each.is_expired(age_max) or (room < 0 and each.is_result):
-                keys.append(each.key)
-        return keys
-
-
 class Method:
     """A cached function defined in a class. Unlike a plain function, it can pass the instance to `invalidate`."""
 
@@ -399,10 +339,10 @@ def with_targets(home: str, keys: list[bytes]) -> list[bytes]:
 
 def heir_of(client: _Client) -> _Client:
     """Return the client, or its replacement in a forked child, since decorators run before the fork."""
-    if client not in origins or origins[client][0] == (here := os.getpid()):
+    if client not in connectors or connectors[client][0] == (here := os.getpid()):
         return client
     heirs = _heirs.setdefault(client, {})
-    return cast("_Client", heirs.get(here) or heirs.setdefault(here, origins[client][1]()))
+    return cast("_Client", heirs.get(here) or heirs.setdefault(here, connectors[client][1]()))
 
 
 def is_in_class(function: Callable[..., object]) -> bool:
@@ -421,11 +361,6 @@ def checked_names(ignore: Iterable[str]) -> tuple[str, ...]:
 def stamp() -> bytes:
     """Return the timestamp line that starts each cached value. All releases read the value's age from it."""
     return f"{time.time()}\n".encode()
-
-
-def size_of(key: str | bytes, value: bytes) -> int:
-    """Return how many bytes of the budget an entry uses."""
-    return len(key) + len(value) + _KEY_OVERHEAD
 
 
 def _age_of(stored: bytes) -> float:

@@ -16,9 +16,8 @@ from typing import Any, NamedTuple, NoReturn
 
 from coterie._base import simulated
 from coterie._base.inspection.objects import read_namespace
-from coterie._cluster.client.connections import Connection, open_connections
+from coterie._cluster.client.connections import Connection, connectors, open_connections
 from coterie._cluster.connect import interface_async, interface_sync
-from coterie._cluster.recipes.caches.results import origins
 from coterie.exceptions import ConfigError
 from coterie.testing._actors.replacements import recipes
 from coterie.testing._actors.replacements.clients import is_simulated
@@ -165,8 +164,8 @@ def _stand_in_for_recipe(
 
 def _stand_in_for_client(client: Any) -> None:
     connect: Callable[[], Any]
-    if client in origins:
-        connect = origins[client][1]
+    if client in connectors:
+        connect = connectors[client][1]
     else:
         module = interface_sync if is_a(client, interface_sync.Client) else interface_async
         connect = functools.partial(module.connect, timeout=vars(client)["_timeout"])
@@ -206,7 +205,7 @@ def adopt_existing(candidates: Sequence[object]) -> None:
     wanted = {
         id(kind) for kind in (Connection, *describers, *(it for each in _CLIENTS for it in _subclasses(each)))
     }
-    known = [*origins, *open_connections()]
+    known = [*connectors, *open_connections()]
     objects: list[Any] = [*instances_of(wanted, known), *instances_of(wanted, candidates)]
     # An object may be left from a constructor that has failed.
     clients = [it for it in objects if is_a(it, _CLIENTS) and attribute_of(it, "members") is not UNKNOWN]
