@@ -67,6 +67,7 @@
 //!   ufunc        NumPy's own loops, for all other elementwise operations
 //!   workers      the threads for functions, which cannot be interrupted
 //!   memory       blocks and buffers; `strided` and `transpose` copy between them
+//!   snapshot     the copy that protects an expression from changes to its input
 //!   system       what differs between Linux, macOS and Windows
 //!   bins  sort   histograms and sorting, for use by block functions
 //!   correlate    weighted sums of sliding windows, likewise
@@ -133,6 +134,7 @@ mod settings;
 mod shifts;
 mod sink;
 mod site;
+mod snapshot;
 mod solve;
 mod sort;
 mod spill;
@@ -156,6 +158,7 @@ pub use grid::grid;
 pub use memory::{Block, ElementMemory, strides};
 pub use random::Distribution;
 pub use settings::{ComputeObserver, SolveSettings, ThreadWrapper};
+pub use snapshot::snapshot;
 pub use solve::{compute, compute_block, explain};
 pub use sort::sort_lines;
 pub use split::cuts;

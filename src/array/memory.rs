@@ -153,7 +153,7 @@ unsafe impl Sync for Buffer {}
 
 /// The size of a huge page. Large buffers request huge pages, because faulting in the same memory in 4 KiB
 /// pages takes ten times as long.
-const HUGE: usize = 2 << 20;
+pub(super) const HUGE: usize = 2 << 20;
 
 impl Buffer {
     /// Allocates this many bytes; returns `None` if the system does not have them.
@@ -184,6 +184,18 @@ impl Buffer {
     /// Returns the address of the first byte.
     pub(super) fn start(&self) -> *mut u8 {
         self.start
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Lets the system take back the pages until they are written again. Returns whether it supports that.
+    pub(super) fn discard(&mut self) -> bool {
+        let skipped = self.start.addr().wrapping_neg() % HUGE;
+        let bytes = self.bytes.saturating_sub(skipped) / HUGE * HUGE;
+        // SAFETY: the range lies in the buffer, whose contents count as uninitialized from now on.
+        bytes > 0 && unsafe { system::free_lazily(self.start.add(skipped), bytes) }
     }
 }
 

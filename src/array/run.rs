@@ -67,7 +67,12 @@ pub(super) fn cuts(piece: &ProgramPiece, reduced: &[bool], whole: Option<usize>,
     let tile = piece.programs[0].tile(&piece.programs[0].within);
     // Split the non-reduced axes before the reduced ones. If a reduced axis is split, the tasks' results have
     // to be merged.
+    let wanted = left;
     for wants_reduced in [false, true] {
+        // Twice as many tasks are not worth that merge, if there are many already.
+        if wants_reduced && left <= 2 && wanted >= TASKS / 4 {
+            break;
+        }
         for (dim, length) in shape.iter().enumerate() {
             if left <= 1 || reduced[dim] != wants_reduced || whole == Some(dim) {
                 continue;

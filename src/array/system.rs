@@ -16,8 +16,8 @@ use windows as native;
 
 pub use native::container_memory_limit;
 pub(super) use native::{
-    Mapping, advise_huge_pages, allow_holes, disk_space_free, disk_space_used, page_size, punch_hole,
-    reserve, write_all_at,
+    Mapping, advise_huge_pages, allow_holes, disk_space_free, disk_space_used, free_lazily, page_size,
+    punch_hole, reserve, write_all_at,
 };
 
 /// Whether the C library's sine and cosine are accurate for all arguments. Those of `MinGW` are wrong for large ones.

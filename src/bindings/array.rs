@@ -451,6 +451,23 @@ pub(super) fn array_compute(
     Ok(blocks.map_err(raised)?.into_iter().map(ArrayBlock).collect())
 }
 
+/// Copies an array to C order, on this many threads.
+#[shielded]
+#[pyfunction]
+pub(super) fn array_snapshot(
+    py: Python<'_>,
+    array: &Bound<'_, PyAny>,
+    threads: usize,
+) -> PyResult<ArrayBlock> {
+    let block = borrowed(array)?;
+    let watch = observer(None);
+    let settings = SolveSettings { threads, watch: &watch, ..SolveSettings::default() };
+    let copy = py.detach(|| {
+        coterie_array::snapshot(block, settings).inspect_err(|_| interpreter::park_if_left_behind())
+    });
+    copy.map(ArrayBlock).map_err(raised)
+}
+
 /// Waits until the functions of computations that failed or were interrupted have ended.
 #[shielded]
 #[pyfunction]

@@ -44,7 +44,7 @@ mod _coterie {
     #[pymodule_export]
     use super::array::{
         ArrayBlock, ArrayNode, array_bins, array_compute, array_correlate, array_explain, array_replace,
-        array_sort, array_steps, array_wait,
+        array_snapshot, array_sort, array_steps, array_wait,
     };
     #[pymodule_export]
     use super::awaitables::{awaitable_call, awaitable_join};

@@ -54,6 +54,22 @@ pub(crate) unsafe fn advise_huge_pages(start: *mut u8, bytes: usize) {
 #[cfg(not(target_os = "linux"))]
 pub(crate) unsafe fn advise_huge_pages(_start: *mut u8, _bytes: usize) {}
 
+/// Lets the system reclaim a range's pages when it needs memory, until they are written. Returns whether it will.
+///
+/// # Safety
+/// The caller has allocated the range, and no longer needs its contents.
+#[cfg(target_os = "linux")]
+pub(crate) unsafe fn free_lazily(start: *mut u8, bytes: usize) -> bool {
+    // SAFETY: as the caller promises.
+    unsafe { mm::madvise(start.cast(), bytes, mm::Advice::LinuxFree) }.is_ok()
+}
+
+/// Does nothing, and returns false.
+#[cfg(not(target_os = "linux"))]
+pub(crate) unsafe fn free_lazily(_start: *mut u8, _bytes: usize) -> bool {
+    false
+}
+
 /// Returns `/var/tmp`, as `/tmp` is often in RAM.
 pub(super) fn default_spill_directory() -> PathBuf {
     PathBuf::from("/var/tmp")

@@ -63,6 +63,11 @@ pub fn container_memory_limit() -> Option<usize> {
 /// Does nothing, because large pages need a privilege that ordinary users lack.
 pub(crate) unsafe fn advise_huge_pages(_start: *mut u8, _bytes: usize) {}
 
+/// Does nothing, and returns false. Pages that Windows may reclaim still count against its commit limit.
+pub(crate) unsafe fn free_lazily(_start: *mut u8, _bytes: usize) -> bool {
+    false
+}
+
 pub(super) fn default_spill_directory() -> PathBuf {
     env::temp_dir()
 }

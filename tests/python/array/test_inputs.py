@@ -1,8 +1,10 @@
 """A lazy result has the values that its NumPy inputs had when it was built."""
 
 import mmap
+import sys
 import tracemalloc
 from multiprocessing.shared_memory import SharedMemory
+from pathlib import Path
 
 import numpy as np
 import pandas as pd
@@ -71,6 +73,31 @@ def test_a_large_input_is_copied_in_any_layout(dtype):
     x = da.from_array(a)
     a[...] = a[0, 0, 0]
     assert_array_equal(x[::97].compute(), expected, strict=True)
+
+
+@pytest.mark.parametrize("extra", [0, 1, 63, 2 << 20])
+def test_a_large_copy_keeps_its_elements_while_others_come_and_go(extra):
+    a = np.resize(np.arange(251, dtype="u1"), (8 << 20) + extra + 1)[1:]
+    expected = a.copy()
+    kept = da.from_array(a)[::-1]
+    for _ in range(3):
+        a += 1
+        assert np.array_equal(da.from_array(a).compute(), a)
+    assert np.array_equal(kept.compute(), expected[::-1])
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems keep no dropped copies")
+def test_the_system_may_take_back_the_memory_of_a_dropped_copy():
+    def pinned_bytes():
+        lines = Path("/proc/self/smaps_rollup").read_text().splitlines()[1:]
+        sizes = {line.split()[0]: int(line.split()[1]) << 10 for line in lines}
+        return sizes["Anonymous:"] - sizes["LazyFree:"]
+
+    a = np.ones(40 << 20, "u1")
+    x = da.from_array(a)
+    before = pinned_bytes()
+    del x
+    assert before - pinned_bytes() > 0.9 * a.nbytes
 
 
 def test_shared_memory_is_copied():

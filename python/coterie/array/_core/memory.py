@@ -8,7 +8,7 @@ import numpy as np
 from numpy.lib.array_utils import byte_bounds
 from numpy.lib.stride_tricks import as_strided
 
-from coterie._coterie import ArrayNode, array_compute
+from coterie._coterie import ArrayNode, array_snapshot
 from coterie.array._core import chunking, ownership
 from coterie.array._core.base import Array, from_node, map_arrays, new_array
 from coterie.array._core.context import current_context
@@ -86,5 +86,5 @@ def _copied(x: NDArray) -> NDArray:
     if is_small or x.dtype.hasobject or not x.flags.aligned or this_thread.is_computing:
         return x.copy("K")
     order = np.argsort([-abs(stride) for stride in x.strides], kind="stable")
-    (block,) = array_compute([ArrayNode.memory(x.transpose(order))], current_context().threads)
+    block = array_snapshot(x.transpose(order), current_context().threads)
     return np.asarray(block).view(x.dtype).transpose(np.argsort(order))
