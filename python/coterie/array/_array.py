@@ -439,7 +439,7 @@ class Array(BaseArray):
     # ── Elements ─────────────────────────────────────────────────────────────────────────────────────────────────────
 
     def __getitem__(self, key: object) -> Array:
-        key = mask_rules.plain(foreign.admit_all(key))
+        key = mask_rules.plain(key)
         return mask_rules.get(self, key) if is_masked(self) else indexing.get(self, key)
 
     def __setitem__(self, key: object, value: Any) -> None:
@@ -447,7 +447,7 @@ class Array(BaseArray):
         if not self.dtype.hasobject and has_masked_item(value):
             value = elementwise.asarray(value)  # NumPy would drop the masks
         put = mask_rules.put if is_masked(self) or has_mask(value) else indexing.put
-        base.assign(self, put(self, mask_rules.plain(foreign.admit_all(key)), value))
+        base.assign(self, put(self, mask_rules.plain(key), value))
 
     def __iter__(self) -> Iterator[Array]:
         for index in range(len(self)):

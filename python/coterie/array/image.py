@@ -16,7 +16,7 @@ import numpy as np
 
 from coterie.array._core.base import Array
 from coterie.array._core.types import NDArray
-from coterie.array._routines.blocks import call_blocks
+from coterie.array._routines.blocks import call_blocks, promised
 
 __all__ = ["imread"]
 
@@ -60,8 +60,8 @@ def imread(
         read = skimage.io.imread
 
     def image(name: str) -> NDArray:
-        pixels = np.asarray(read(name))
-        return pixels if preprocess is None else np.asarray(preprocess(pixels))
+        pixels = np.asanyarray(read(name))
+        return pixels if preprocess is None else np.asanyarray(preprocess(pixels))
 
     def call(block: tuple[int, ...], _blocks: object, /) -> NDArray:
         return image(names[block[0]])[None]
@@ -69,4 +69,4 @@ def imread(
     # The first image is read immediately, to find the shape and the dtype.
     first = image(names[0])
     chunks = [(1,) * len(names), *((length,) for length in first.shape)]
-    return call_blocks(call, "imread", [], range(first.ndim + 1), chunks, first.dtype)
+    return call_blocks(call, "imread", [], range(first.ndim + 1), chunks, promised(first.dtype, [first]))

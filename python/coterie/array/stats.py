@@ -20,7 +20,7 @@ import numpy as np
 from scipy import special  # type: ignore[import-untyped]
 
 from coterie.array._core.base import Array
-from coterie.array._core.masks import unmasked
+from coterie.array._core.calls import unmasked
 from coterie.array._core.types import ArrayLike, Axes, DType
 from coterie.array._routines import elementwise, reductions
 from coterie.array._routines.arguments import axes_of

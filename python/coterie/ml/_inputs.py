@@ -29,11 +29,17 @@ def admitted(*data: Any, counts_rows: bool = True) -> list[Any]:
         for at, lengths in zip(unknown, shapes, strict=True):
             chunks = (tuple(lengths.tolist()), *arrays[at].chunks[1:])
             arrays[at] = borrowed_dask.with_chunks(arrays[at], chunks)
+    # scikit-learn would ignore a mask.
+    arrays = [_with_nan(one) if np.ma.isMaskedArray(one) and one.mask.any() else one for one in arrays]
     # SciPy's sparse matrices and arrays all have `nnz`.
     return [
         one if isinstance(one, np.ndarray) or hasattr(type(one), "nnz") else foreign.admit(one)
         for one in arrays
     ]
+
+
+def _with_nan(array: Any) -> Any:
+    return (array if array.dtype.kind == "f" else array.astype(float)).filled(np.nan)
 
 
 def has_unknown_rows(data: Any) -> bool:

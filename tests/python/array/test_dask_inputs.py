@@ -17,28 +17,6 @@ from coterie.exceptions import UnavailableError
 MATRIX = np.cov(np.random.default_rng(0).random((4, 9)))
 INTEGERS = np.array([0, 1, 1, 2, 3, 5])
 
-# The functions that ignore masks in NumPy, with their arguments.
-IGNORING = {
-    **dict.fromkeys(["corrcoef", "cov", "histogram", "tril_indices_from", "triu_indices_from"], (MATRIX,)),
-    **{f"fft.{name}": (MATRIX,) for name in ["fft", "irfft2", "fftn", "fftshift", "ifftshift"]},
-    **{
-        f"linalg.{name}": (MATRIX,)
-        for name in ["det", "eigvalsh", "inv", "matrix_rank", "pinv", "slogdet", "svdvals"]
-    },
-    **dict.fromkeys(
-        ["bincount", "digitize", "histogram2d", "isin", "searchsorted", "union1d"], (INTEGERS, INTEGERS)
-    ),
-    **dict.fromkeys(["iscomplex", "tril", "triu"], (MATRIX,)),
-    "outer": (INTEGERS, INTEGERS),
-    "where": (INTEGERS, 0, INTEGERS),
-    "histogramdd": (MATRIX, 2, [(-1, 1)] * 4),  # NumPy 2.1 takes a missing range from the unmasked elements
-    "einsum": ("ij->i", MATRIX),
-    "linalg.solve": (MATRIX, MATRIX),
-    "piecewise": (INTEGERS, [INTEGERS > 1], [np.negative]),
-    "ravel_multi_index": (INTEGERS[None], (6,)),
-    "lib.stride_tricks.sliding_window_view": (INTEGERS, 2),
-    "unravel_index": (INTEGERS, (2, 3)),
-}
 RESPECTING = ["argsort", "gradient", "median", "sort", "unique"]
 
 
@@ -59,19 +37,6 @@ def assert_same(result, expected):
         np.testing.assert_allclose(np.asarray(result), np.asarray(expected), atol=1e-12)
 
 
-@pytest.mark.parametrize("name", IGNORING)
-def test_a_mask_is_ignored_where_numpy_ignores_it(name):
-    function = operator.attrgetter(name)
-    arguments = list(map(masked, IGNORING[name]))
-    assert_same(function(da)(*map(lazy, arguments)), function(np)(*arguments))
-
-
-@pytest.mark.parametrize("name", RESPECTING)
-def test_masked_elements_are_refused_where_the_result_would_be_wrong(name):
-    with pytest.raises(TypeError, match="masked arrays"):
-        getattr(da, name)(lazy(masked(INTEGERS)))
-
-
 @pytest.mark.parametrize("name", RESPECTING)
 @pytest.mark.parametrize("derive", [lambda x: x, lambda x: da.asarray(x) * 1, lambda x: da.concatenate([x])])
 def test_an_array_without_masked_elements_is_an_ordinary_one(name, derive):
@@ -88,9 +53,9 @@ def test_a_mask_in_any_chunk_is_kept(position):
 def test_elements_that_are_masked_later_are_refused():
     missing = []
     x = lazy(INTEGERS).map_blocks(lambda block: np.ma.array(block, mask=np.isin(block, missing)))
-    total = da.sum(x)
+    total = da.median(x)
     missing.append(5)
-    with pytest.raises(TypeError, match="from_dask"):
+    with pytest.raises(TypeError, match="masked elements"):
         total.compute()
 
 
@@ -101,7 +66,10 @@ def test_functions_that_skip_nan_skip_masked_floats(name):
     values = np.ma.masked_outside([-99, 1, np.nan, 2, 4, 99], 0, 9)
     function = operator.attrgetter(f"nan{name}")
     others = [0.5] if name.endswith("ile") else []
-    assert_same(function(da)(lazy(values), *others), function(np)(values.filled(np.nan), *others))
+    result = function(da)(lazy(values), *others).compute()
+    expected = function(np)(values.filled(np.nan), *others)
+    assert np.all(result == expected)
+    assert np.ma.count_masked(result) == (2 if name.startswith("cum") else 0)
 
 
 @pytest.mark.parametrize("name", ["argwhere", "flatnonzero", "nonzero"])
@@ -127,8 +95,8 @@ def test_from_dask_does_not_read_the_mask():
 def test_masked_arrays_as_counts_and_in_lists():
     values = masked(INTEGERS)
     x = lazy(values)
-    assert da.repeat(x, x).compute().tolist() == np.repeat(values, values).tolist()
-    assert da.repeat(INTEGERS, x).compute().tolist() == np.repeat(INTEGERS, values).tolist()
+    with pytest.raises(TypeError, match="masked elements"):
+        da.repeat(INTEGERS, x).compute()
     assert da.ones_like([x, x]).compute().tolist() == [np.ones_like(values).tolist()] * 2
 
 
@@ -171,18 +139,16 @@ def test_a_mask_that_dask_does_not_declare():
     assert da.negative(selected(values)).compute().tolist() == (-values).tolist()
     for x in (selected(values), dask.array.from_delayed(dask.delayed(values), (6,), values.dtype)):
         assert_same(da.ma.getmaskarray(x), values.mask)
-        assert_same(da.histogram(x), np.histogram(values))
-        for function in (da.from_dask, da.sum):
+        for function in (da.from_dask, da.sum, lambda x: da.histogram(x)[0]):
             with pytest.raises(TypeError, match=r"map_blocks\(np.ma.asarray\)"):
                 function(x).compute()
         assert da.sum(x.map_blocks(np.ma.asarray)).compute() == values.sum()
 
 
-def test_fill_values_diagonals_and_choices():
+def test_fill_values_and_diagonals():
     values = masked(INTEGERS)
     x = lazy(values)
     assert_same(da.ma.filled(x), values.filled())
-    assert_same(da.select([x > 1], [x]), np.select([values > 1], [values]))
     assert da.diag(x).compute().tolist() == np.ma.diag(values).tolist()
 
 

@@ -34,6 +34,16 @@ def test_another_dtype_is_converted_unless_a_value_changes():
             x.map_blocks(np.multiply, factor, dtype=dtype).compute()
 
 
+@pytest.mark.parametrize("convert", [np.asarray, np.ma.asarray])
+def test_booleans_do_not_become_integers(convert):
+    x = da.from_array(convert(np.arange(4, dtype="u2")), 2)
+    with pytest.raises(TypeError, match="say dtype='bool'"):
+        x.map_blocks(lambda block: block > 1, dtype=x.dtype).compute()
+    with pytest.raises(TypeError, match="say dtype='float64'"):
+        x.map_blocks(lambda block: block / 2, dtype=x.dtype).compute()
+    assert x.map_blocks(lambda block: block > 1, dtype=float).sum().compute() == 2
+
+
 DATES = xr.DataArray(np.array(["1999-12-31", "2004-02-29", "NaT"], "M8[ns]"), dims="n")
 
 

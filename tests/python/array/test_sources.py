@@ -57,17 +57,26 @@ MISSING = np.ma.masked_equal([5, 6, 0, 8], 0)
         ("f8", [1, 2, 3, 40], None, {"missing_value": 3.0}, "f8"),
         ("i4", [1, 2, 3, 40], None, {"valid_max": np.int32(10)}, "f8"),
         ("i4", [1, 2, 3, 4], None, {}, "i4"),
+        ("i4", [1, 2, 3, 4], -999, {}, "f8"),
         ("f8", 2.5, None, {}, "f8"),
         ("i2", np.ma.masked, -1, {}, "f8"),
     ],
 )
-def test_a_netcdf_variable_has_the_elements_that_netcdf4_reads_and_nan_where_one_is_missing(
+def test_a_netcdf_variable_has_the_elements_that_netcdf4_reads_and_what_missing_asks_for(
     file: netCDF4.Dataset, kind: str, values: Any, fill: Any, attributes: dict[str, Any], dtype: str
 ) -> None:
     made = variable(file, kind, values, fill, **attributes)
-    x = da.from_array(made, chunks=3)
-    assert x.dtype == dtype
     right = made[...]
+    masked = da.from_array(made, chunks=3, missing="mask")
+    assert masked.compute().tolist() == right.tolist()
+    assert da.ma.count(masked).compute() == np.ma.count(right)
+    if np.ma.is_masked(right):
+        with pytest.raises(ValueError, match='missing="mask"'):
+            da.from_array(made, chunks=3).compute()
+    else:
+        np.testing.assert_array_equal(da.from_array(made, chunks=3).compute(), np.asarray(right), strict=True)
+    x = da.from_array(made, chunks=3, missing="nan")
+    assert x.dtype == dtype
     right = right.astype(float).filled(np.nan) if np.ma.is_masked(right) else np.asarray(right)
     np.testing.assert_array_equal(x.compute(), right)
     np.testing.assert_array_equal(da.nansum(x).compute(), np.nansum(right))
@@ -79,8 +88,8 @@ def test_undeclared_missing_elements_are_refused_unless_nan_is_requested(
     made = file.createVariable("v", "i4", ("x",))
     made[:2] = [1, 2]  # the others have never been written, and netCDF4 takes that for missing
     with pytest.raises(ValueError, match="set_auto_mask"):
-        da.from_array(made).compute()
-    floats = da.from_array(made, meta=np.empty(0, float)).compute()
+        da.from_array(made, missing="nan").compute()
+    floats = da.from_array(made, missing="nan", meta=np.empty(0, float)).compute()
     np.testing.assert_array_equal(floats, [1, 2, np.nan, np.nan])
     made.set_auto_mask(False)
     assert da.from_array(made).compute().tolist() == made[:].tolist()
@@ -91,7 +100,23 @@ def test_integers_that_floats_cannot_hold_are_not_rounded_because_others_are_mis
 ) -> None:
     made = variable(file, "i8", np.ma.masked_equal([2**60 + 1, 0, 1, 1], 0), -1)
     with pytest.raises(ValueError, match=r"2\*\*53"):
-        da.from_array(made).compute()
+        da.from_array(made, missing="nan").compute()
+
+
+def test_a_masked_netcdf_variable_keeps_its_fill_value_and_can_be_stored(file: netCDF4.Dataset) -> None:
+    x = da.from_array(variable(file, "i2", MISSING, -999), chunks=3, missing="mask")
+    assert da.ma.filled(x).compute().tolist() == [5, 6, -999, 8]
+    target = file.createVariable("copy", "i2", ("x",))
+    for now in (False, True):
+        assert da.store(x, target, return_stored=True, compute=now).compute().tolist() == MISSING.tolist()
+
+
+def test_missing_applies_to_masked_arrays_and_is_checked() -> None:
+    np.testing.assert_array_equal(da.from_array(MISSING, missing="nan").compute(), [5, 6, np.nan, 8])
+    with pytest.raises(ValueError, match="missing="):
+        da.from_array(MISSING, missing="zero")
+    with pytest.raises(TypeError, match="missing="):
+        da.from_array([1, 2], missing="nan")
 
 
 def test_a_netcdf_variable_may_hold_strings_and_characters_and_grow(file: netCDF4.Dataset) -> None:

@@ -53,12 +53,6 @@ class Adapter(Protocol):
     def admit_argument(self, thing: Any) -> object:
         """Convert an argument for a user's function."""
 
-    def drop_mask(self, x: Any) -> object:
-        """Return an array without its mask."""
-
-    def fill_mask(self, x: Any) -> object:
-        """Return an array with nan in place of its masked floats."""
-
     def prepare(self, nodes: Sequence[ArrayNode], engine: Engine | None) -> list[ArrayNode]:
         """Return expressions whose inputs belong to one new computation."""
 

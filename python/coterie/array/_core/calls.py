@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextvars
+import functools
 import math
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from itertools import chain, pairwise
@@ -11,12 +12,22 @@ import numpy as np
 
 from coterie._coterie import ArrayBlock, ArrayNode
 from coterie.array._core import chunking, floating
-from coterie.array._core.base import Array, from_node, known_shape, state_of, with_chunks
-from coterie.array._core.expressions import Block, BlockFunction, Call, Opaque, Region, View, last_operation
-from coterie.array._core.masks import is_masked, refuse_mask
+from coterie.array._core.base import Array, from_node, is_unresolved, known_shape, state_of, with_chunks
+from coterie.array._core.expressions import (
+    Block,
+    BlockFunction,
+    Call,
+    Memory,
+    Opaque,
+    Region,
+    View,
+    last_operation,
+)
+from coterie.array._core.masks import is_masked, parts_of, refuse_mask
 from coterie.array._core.nested import Nested
 from coterie.array._core.threads import this_thread
 from coterie.array._core.types import Chunks, DType, DTypeLike, Function, NDArray, Shape, Span
+from coterie.array._core.unresolved import AwaitsElements, AwaitsLengths, promise
 from coterie.array._core.validation import check_plain, check_unmasked, exact, fitting
 from coterie.exceptions import InternalError
 
@@ -357,12 +368,39 @@ def along(
     return on_blocks(apply, name, [(array, spans)], cuts, dtype, chunks, is_opaque=is_opaque)
 
 
+def unmasked(x: Array, function: object = None) -> Array:
+    """Return the elements for a function that has no rule for masks. Computing a masked element raises an error."""
+    if (parts := parts_of(x)) is None:
+        return x
+    return with_chunks(_checked(getattr(function, "__name__", "_"), parts.data, parts.mask), x.chunks)
+
+
+def _checked(name: str, data: Array, mask: Array) -> Array:
+    check = functools.partial(_unless_masked, name)
+    if data.dtype.hasobject:
+        return promise(AwaitsElements(check, [data, mask], {}), data.chunks, data.dtype)
+    if is_unresolved([data, mask]):
+        return promise(AwaitsLengths(_checked, [name, data, mask], {}), data.chunks, data.dtype)
+    if node(mask).is_memory and isinstance(source := last_operation(node(mask)), Memory):
+        check(None, np.asarray(source.elements))
+        return data
+    return from_node(
+        elementwise(check, "unmasked", [data, mask], data.shape, data.dtype), data.chunks, data.dtype
+    )
+
+
+def _unless_masked(name: str, block: object, mask: NDArray) -> object:
+    if np.any(mask):
+        raise refuse_mask(name)
+    return block
+
+
 def node(array: Array) -> ArrayNode:
     """Return the engine's expression for an array; raise an error if there is none."""
     if (expression := state_of(array).node) is not None:
         return expression
     if is_masked(array):
-        raise refuse_mask()
+        return node(unmasked(array))
     known_shape(array, may_count=False)  # the caller may have used the unknown lengths already
     if array.dtype.hasobject:
         raise ValueError("this operation does not support arrays of objects; convert them by astype()")

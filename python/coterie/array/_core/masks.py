@@ -73,20 +73,12 @@ def with_mask(dtype: DTypeLike | None) -> DType:
     return np.dtype([(MASKED[0], dtype), (MASKED[1], bool)])
 
 
-def refuse_mask(function: object = None) -> TypeError:
+def refuse_mask(name: str = "_") -> TypeError:
     """Return the error for a function that would ignore a mask."""
-    name = getattr(function, "__name__", "_")
     return TypeError(
-        f"{'this operation' if name.startswith('_') else f'{name}()'} does not support masked arrays; replace the masked "
-        "elements by da.ma.filled(x, value), or leave them out: da.ma.getdata(x)[~da.ma.getmaskarray(x)]"
+        f"{'this operation' if name.startswith('_') else f'{name}()'} cannot leave out masked elements; replace "
+        "them by da.ma.filled(x, value), or select the others: da.ma.getdata(x)[~da.ma.getmaskarray(x)]"
     )
-
-
-def unmasked(x: Array, function: object = None) -> Array:
-    """Return the argument of a function that has no rule for masks; raise an error if it has a mask."""
-    if is_masked(x):
-        raise refuse_mask(function)
-    return x
 
 
 def has_mask(thing: object) -> bool:

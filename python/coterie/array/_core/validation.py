@@ -98,7 +98,7 @@ def check_unmasked(block: object, dtype: DType, name: str) -> None:
 def exact(block: NDArray, dtype: DType, name: str) -> NDArray:
     """Convert a block from a user's function or file to the promised dtype, but raise an error if that changes values.
 
-    Floats may be rounded, but not to infinity.
+    Floats may be rounded, but not to infinity. Booleans must not become integers, which `~` and indexing treat differently.
     """
     check_unmasked(block, dtype, name)
     if block.dtype == dtype:
@@ -110,6 +110,8 @@ def exact(block: NDArray, dtype: DType, name: str) -> NDArray:
     rounds = dtype.kind in "fc" and (block.dtype.hasobject or np.can_cast(block.dtype, dtype, "same_kind"))
     if rounds:
         is_changed = block.dtype.kind in "iufc" and bool(np.any(np.isinf(converted) & np.isfinite(block)))
+    elif block.dtype.kind == "b" and dtype.kind in "iu":
+        is_changed = block.size > 0
     else:
         is_changed = not np.can_cast(block.dtype, dtype, "safe") and not np.array_equal(converted, block)
     if is_changed:

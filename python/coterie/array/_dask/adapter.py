@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-import numpy as np
-
 from coterie.array._core.context import ComputeContext
 from coterie.array._dask import graphs, inputs, progress, shared
 from coterie.array._runtime import foreign
@@ -23,16 +21,6 @@ class DaskAdapter:
     shared_work = staticmethod(shared.of_request)
     layers_of = staticmethod(graphs.layers_of)
     progress_bars = staticmethod(progress.progress_bars)
-
-    def drop_mask(self, x: Any) -> object:
-        from dask.array import ma
-
-        return ma.getdata(x)
-
-    def fill_mask(self, x: Any) -> object:
-        from dask.array import ma
-
-        return ma.filled(x, np.nan) if x.dtype.kind == "f" else x
 
     def compute(self, context: ComputeContext, group: list[Any]) -> Sequence[object]:
         import dask

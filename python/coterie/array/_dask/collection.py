@@ -72,17 +72,9 @@ def from_dask(x: Any) -> Array:
     not apply inside a task, or to an expression that is pickled or that a forked child inherits. If that array is
     persisted on the cluster, compute the result before the client closes.
 
-    **Masks.** `from_dask`, `map_blocks` and `store` treat a masked Dask array like Coterie's own. If you pass it
-    directly to other functions, these rules apply:
-
-    - Ufuncs return a Dask array. They also do so for a Dask array of unknown length.
-    - Histograms, covariances, FFTs, decompositions and solvers ignore the mask, as in NumPy. So do `where`,
-      `select`, `isin`, `digitize`, `einsum` and some others whose NumPy versions ignore it.
-    - Extremes, quantiles and cumulative functions that skip nan, such as `nanmax`, replace masked floats by nan.
-    - The rest read the mask at once, in an extra pass, and drop it if it hides nothing.
-
-    A Dask array can have masked chunks without declaring so, as after boolean indexing. The computation then raises
-    a `TypeError` that says how to declare the mask. Likewise, it refuses a chunk of another shape than was declared.
+    **Masks.** A masked Dask array is treated like Coterie's own. Dask does not always declare a mask, as after
+    boolean indexing. The computation then raises a `TypeError` that says how to declare it. Likewise, it refuses a
+    chunk of another shape than was declared.
 
     An input of unknown length, such as a data frame, must fit in memory. Unless you wrap it in this function, it is
     computed as soon as its length is needed, whether by a function or by the ``shape``, ``size`` or ``nbytes`` of a

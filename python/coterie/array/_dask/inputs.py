@@ -21,7 +21,7 @@ from coterie.array._core.adapters import DaskInput
 from coterie.array._core.base import Array, from_node
 from coterie.array._core.context import ComputeContext
 from coterie.array._core.expressions import Block, functions_in, operations_of
-from coterie.array._core.masks import LazyFillValue, Masked, fill_value_of
+from coterie.array._core.masks import LazyFillValue, Masked
 from coterie.array._core.resolver import Resolver, Unresolved
 from coterie.array._core.types import Chunks, DType, NDArray, Shape
 from coterie.array._core.unresolved import promise, resolved_inputs, steps_of
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 def admit(x: Any) -> Array:
     """Convert an array or a data frame that was passed in place of one of our arrays."""
-    return _admit_masked(x) if has_masked_chunks(x) else from_dask(x, is_implicit=True)
+    return from_dask(x, is_implicit=True)
 
 
 def admit_argument(thing: Any) -> object:
@@ -50,7 +50,7 @@ def admit_argument(thing: Any) -> object:
     return thing.result() if is_future(thing) else dask_graphs.Argument(thing)
 
 
-def from_dask(x: Any, *, is_implicit: bool = False, fill_value: object = None) -> Array:
+def from_dask(x: Any, *, is_implicit: bool = False) -> Array:
     """Convert an array or a data frame of Dask.
 
     An implicit conversion must work wherever `np.asarray(x)` would. So Dask's default client computes the chunks, and
@@ -68,9 +68,7 @@ def from_dask(x: Any, *, is_implicit: bool = False, fill_value: object = None) -
 
         data = from_dask(ma.getdata(x), is_implicit=is_implicit)
         mask = from_dask(ma.getmaskarray(x), is_implicit=is_implicit)
-        return promise(
-            Masked(data, mask, LazyFillValue(x) if fill_value is None else fill_value), x.chunks, x.dtype
-        )
+        return promise(Masked(data, mask, LazyFillValue(x)), x.chunks, x.dtype)
     if x.size > 0 and default_client() is not None and layers.needs_futures(x):
         graph = x.persist().dask
         futures = [graph[key] for key in dask_graphs.keys_of(x)]
@@ -92,29 +90,6 @@ def uses_client(array: Array) -> bool:
     return dask_graphs.client_of(operations) is not None or any(
         isinstance(one, _Blocks) for one in steps_of(array)
     )
-
-
-def _admit_masked(x: Any) -> Array:
-    """Convert a masked Dask array. Many functions refuse any mask, so drop one that hides nothing, as netCDF4's often do."""
-    if x.dtype.names:  # each field has its own mask
-        return from_dask(x, is_implicit=True)
-    from dask.array import ma
-
-    # Only the chunks know their fill value. The first one often has masked elements, too.
-    first = (x.blocks[(0,) * x.ndim] if x.ndim else x).compute()
-    mask = ma.getmaskarray(x)
-    if np.ma.is_masked(first) or (x.npartitions > 1 and mask.any().compute()):
-        return from_dask(x, is_implicit=True, fill_value=fill_value_of(first))
-    plain = x.map_blocks(_still_unmasked, meta=np.empty((0,) * x.ndim, x.dtype))
-    return from_dask(plain, is_implicit=True)
-
-
-def _still_unmasked(block: NDArray) -> NDArray:
-    if np.ma.is_masked(block):
-        raise TypeError(
-            "a Dask array has masked elements now, but had none when it was passed; pass da.from_dask(x)"
-        )
-    return np.asarray(block)
 
 
 def from_graph(

@@ -248,7 +248,7 @@ def _read_by(block: Block, span: BlockSpan, length: int) -> range:
 
 def _on_block(function: _OnBlock, block: Block, dtypes: Sequence[DType], arrays: list[NDArray]) -> NDArray:
     typed = [array.view(dtype) for array, dtype in zip(arrays, dtypes, strict=True)]
-    return np.asarray(function(block, typed))
+    return np.asanyarray(function(block, typed))
 
 
 def warn_of_pull(size: float, reason: str, engine: Engine) -> None:

@@ -13,6 +13,7 @@ import numpy as np
 from coterie.array import linalg
 from coterie.array._core import calls
 from coterie.array._core.base import Array, assign, is_unresolved, map_arrays, try_counting
+from coterie.array._core.masks import has_mask
 from coterie.array._core.memory import from_numpy, snapshots
 from coterie.array._core.threads import this_thread
 from coterie.array._core.types import ArrayLike, Axes, Casting, DTypeLike, Function, NDArray
@@ -174,6 +175,8 @@ _CHANGING = frozenset({np.fill_diagonal, np.place, np.put, np.put_along_axis, np
 
 # Functions that depend on dtypes only.
 _ABOUT_TYPES = frozenset({np.can_cast, np.common_type, np.iscomplexobj, np.isrealobj, np.result_type})
+
+_PRINTING = frozenset({np.array2string, np.array_repr, np.array_str})
 
 # Arguments that do not change the values of a result.
 _HINTS = frozenset({"order", "overwrite_input", "subok"})
@@ -384,6 +387,8 @@ def _computed(function: Function, args: Sequence[object], kwargs: Mapping[str, o
                 one.setflags(write=False)
         return results
 
+    if function not in _PRINTING:  # most of NumPy's functions would ignore a mask
+        args, kwargs = map_arrays(lambda x: _plain(x, function), (args, kwargs), has_mask)
     args, kwargs = containers.replaced(compute, (args, kwargs))
     try:
         return _writeable(function(*args, **kwargs))
@@ -394,6 +399,10 @@ def _computed(function: Function, args: Sequence[object], kwargs: Mapping[str, o
             f"{function.__name__}() changes its argument, which it cannot do to a chunked array; "
             "call it with x.compute()"
         ) from error
+
+
+def _plain(x: object, function: Function) -> Array:
+    return calls.unmasked(elementwise.asarray(x), function)
 
 
 def _writeable(result: Any) -> object:
@@ -407,7 +416,7 @@ def _change(function: Function, args: Sequence[Any], kwargs: Mapping[str, object
     """Let a NumPy function change its first argument, which may be a chunked array."""
     target, *others = args
     # The function works on a copy, so that an error leaves the target unchanged.
-    changed = np.array(target)
+    changed = np.array(target, subok=has_mask(target))
     _computed(functools.partial(function, changed), tuple(others), kwargs)
     if isinstance(target, Array):
         assign(target, creation.from_array(changed, target.chunks, copy=False))

@@ -19,7 +19,7 @@ from coterie._base.borrowed import xarray as borrowed_xarray
 from coterie._base.system import files, paths
 from coterie.array._core import chunking, ownership
 from coterie.array._core.base import Array, try_counting
-from coterie.array._core.calls import node
+from coterie.array._core.calls import node, unmasked
 from coterie.array._core.default_engines import DefaultEngine
 from coterie.array._core.expressions import (
     Block,
@@ -31,13 +31,13 @@ from coterie.array._core.expressions import (
     inputs_of,
     operations_of,
 )
-from coterie.array._core.masks import is_masked, refuse_mask
+from coterie.array._core.masks import is_masked
 from coterie.array._core.types import DType, NDArray
 from coterie.array._core.unresolved import AwaitsElements, Part, promise, resolved_inputs
 from coterie.array._dask import graphs as dask_graphs
 from coterie.array._io import locations
 from coterie.array._routines import creation, shapes
-from coterie.array._routines.blocks import call_blocks
+from coterie.array._routines.blocks import call_blocks, promised
 from coterie.array._runtime import foreign, running
 from coterie.array._sources.portable import Portable
 from coterie.array._sources.readers import holding
@@ -155,7 +155,10 @@ def store(
         running.compute(*written, **settings)
         if not return_stored:
             return None
-        stored = (creation.from_array(target, lock=lock, copy=False) for target in targets)
+        stored = (
+            creation.from_array(target, lock=lock, copy=False, missing="mask" if is_masked(source) else None)
+            for source, target in zip(sources, targets, strict=True)
+        )
         written = tuple(
             array[... if region is None else region].rechunk(source.chunks)
             for source, array, region in zip(sources, stored, each_region, strict=True)
@@ -352,16 +355,15 @@ class _Writer:
     def writing(self, source: Array, stays_here: bool, default_engine: DefaultEngine | None) -> Array:
         """Return an array that writes `source` when it is computed."""
         target = self.target
-        # A netCDF variable stores masked elements as its own missing value. Refuse any other target that does
-        # not support masks, because it would silently store the values hidden by the mask.
+        # A netCDF variable stores masked elements as its own missing value. Any other target without
+        # masks would silently store the values hidden by the mask.
         has_masks = isinstance(target, np.ma.MaskedArray) or type(target).__module__.startswith("netCDF4")
-        if is_masked(source) and not has_masks:
-            raise refuse_mask(store)
-        source = _by_stored_chunks(source, target, self.region)
+        source = _by_stored_chunks(source if has_masks else unmasked(source, store), target, self.region)
         write = functools.partial(self._write, list(map(chunking.cuts, source.chunks)), source.dtype)
         letters = tuple(range(source.ndim))
         chunks = source.chunks if self.reads else [(1,) * len(parts) for parts in source.chunks]
         dtype = getattr(target, "dtype", source.dtype) if self.reads else np.dtype(bool)
+        dtype = promised(dtype, [source]) if self.reads and has_masks else dtype
         # Write from this process unless all processes share the target. A worker would only write to its own copy.
         stays_here = stays_here or self.shares or not is_shared_store(target)
         return call_blocks(
@@ -441,7 +443,9 @@ def to_npy_stack(dirname: str | os.PathLike[str], x: Array, axis: int = 0) -> No
     """
     directory = Path(dirname)
     directory.mkdir(parents=True, exist_ok=True)
-    x = x.rechunk(tuple(parts if one == axis else -1 for one, parts in enumerate(x.chunks)))
+    x = unmasked(x, to_npy_stack).rechunk(
+        tuple(parts if one == axis else -1 for one, parts in enumerate(x.chunks))
+    )
     for number in range(x.npartitions):
         if paths.is_held_open(old := directory / f"{number}.npy"):
             raise PermissionError(

@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 import numpy as np
 
 from coterie.array._core.base import Array, assign, known_shape, map_arrays
+from coterie.array._core.calls import unmasked
 from coterie.array._core.interface import SplitEvery
 from coterie.array._core.types import Axes, Casting, Shape, Span
 from coterie.array._routines import elementwise
@@ -100,7 +101,10 @@ def write(out: object, result: Array, casting: Casting = "same_kind", stretches:
             raise ValueError(f"out= has the shape {out.shape}, but the result has the shape {shape}")
         result = elementwise.broadcast(result, out.shape)
     if isinstance(out, np.ndarray):
-        np.copyto(out, result.compute(), casting)
+        elements = (result if np.ma.isMaskedArray(out) else unmasked(result)).compute()
+        np.copyto(out, elements, casting)
+        if np.ma.isMaskedArray(elements):
+            out.mask = np.ma.getmaskarray(elements)  # type: ignore[attr-defined]
     else:
         assign(out, elementwise.astype(result, out.dtype, casting))
     return out

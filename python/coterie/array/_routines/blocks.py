@@ -267,7 +267,7 @@ def call_blocks(
     # The engine does not support masks. Input masks are passed as separate arrays, and the output mask is returned as a
     # field of a structured array, so that the function still runs only once for each block.
     if dtype.names == MASKED or _any_has_mask([array for array, _ in chunked]):
-        on_parts, parts, record = _without_masks(function, pairs, dtype)
+        on_parts, parts, record = _without_masks(function, name, pairs, dtype)
         result = again(on_parts, pairs=parts, dtype=record, kwargs=kwargs)
         return make(result["data"], result["mask"]) if dtype.names == MASKED else result
     if any(is_unresolved(array) for array, _ in chunked):
@@ -501,7 +501,8 @@ def map_blocks(
         Arrays, and other arguments of the function, which are passed unchanged.
     dtype : dtype, optional
         The type of the returned elements. By default the function is called with arrays of one element to
-        find out. Another type is converted. Floats may be rounded; other changes of values raise TypeError.
+        find out. Another type is converted. Floats may be rounded; other changes of values raise TypeError,
+        as do booleans under an integer dtype.
     chunks : tuple, optional
         The lengths of the returned blocks, if they differ from those that the function receives.
     drop_axis, new_axis : int or sequence of int, optional
@@ -750,7 +751,9 @@ def apply_over_axes(func: Callable[..., Any], a: ArrayLike, axes: ArrayLike) -> 
     return reduced
 
 
-def _without_masks(function: _Function, pairs: Pairs, dtype: DType) -> tuple[_Function, Pairs, DType]:
+def _without_masks(
+    function: _Function, name: str, pairs: Pairs, dtype: DType
+) -> tuple[_Function, Pairs, DType]:
     """Turn a call on masked chunks into a call on plain arrays; return its function, inputs and dtype.
 
     Each chunk of elements is joined with its mask before `function` is called. A masked result is returned as a
@@ -773,8 +776,12 @@ def _without_masks(function: _Function, pairs: Pairs, dtype: DType) -> tuple[_Fu
         if not returns_mask:
             return result
         records = np.empty(np.shape(result), record)
-        records["data"] = np.ma.getdata(result)
-        records["mask"] = np.ma.getmaskarray(result)
+        data = np.ma.getdata(result)
+        records["mask"] = mask = np.ma.getmaskarray(result)
+        if data.dtype != dtype[0]:
+            exact(data[~mask], dtype[0], name)  # the masked elements may change
+        with np.errstate(invalid="ignore"):
+            records["data"] = data
         return records
 
     return call, inputs, record

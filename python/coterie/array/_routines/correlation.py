@@ -13,7 +13,7 @@ from coterie.array._core.types import ArrayLike, DTypeLike, NDArray
 from coterie.array._routines import ranking
 from coterie.array._routines.elementwise import apply, asarray, astype
 from coterie.array._routines.shapes import concatenate, diagonal
-from coterie.array._runtime.dispatch import ignores_dask_masks, like
+from coterie.array._runtime.dispatch import like
 
 __all__ = ["corrcoef", "cov"]
 
@@ -61,7 +61,6 @@ def _related(
     return calls.whole(relate, function.__name__, [*rows, *weights], chunks, kind)
 
 
-@ignores_dask_masks
 @like(np.cov)
 def cov(
     m: ArrayLike,
@@ -84,7 +83,6 @@ def cov(
     return _related(np.cov, m, y, rowvar, bias=bias, ddof=ddof, dtype=dtype, **weights)
 
 
-@ignores_dask_masks
 @like(np.corrcoef)
 def corrcoef(
     x: ArrayLike, y: ArrayLike | None = None, rowvar: bool = True, *, dtype: DTypeLike | None = None

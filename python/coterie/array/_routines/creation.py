@@ -494,11 +494,12 @@ def from_array(
     meta: object = None,
     inline_array: bool = False,  # noqa: ARG001 - dask's parameter
     copy: bool | None = None,
+    *,
+    missing: Literal["mask", "nan"] | None = None,
 ) -> Array:
     """Create an array from a NumPy array, or from another object with a shape, a dtype and elements.
 
-    The object may be a variable of an HDF5, Zarr or netCDF file, or a pandas or xarray object. Missing elements of a
-    netCDF variable become nan, or NaT in dates.
+    The object may be a variable of an HDF5, Zarr or netCDF file, or a pandas or xarray object.
 
     Parameters
     ----------
@@ -521,6 +522,9 @@ def from_array(
     copy : bool, optional
         Whether to copy memory. By default, it is copied unless it is a mapped file or its owner is read-only. With
         False, later changes to `x` affect the result.
+    missing : {"mask", "nan"}, optional
+        What the missing elements of a netCDF variable become: masked, as in Dask, or nan. For nan, integers become
+        floats if the variable declares a missing value or a valid range. By default, reading one raises `ValueError`.
 
     Notes
     -----
@@ -541,6 +545,7 @@ def from_array(
     """
     if isinstance(x, Array):
         raise ValueError("x is already a chunked array; use x.rechunk() to change its chunks")  # noqa: TRY004 - dask raises this type
+    _check_missing(missing, x)
     if foreign.is_lazy(x) or foreign.is_delayed(x):
         x = foreign.admit(x)
         return x if isinstance(chunks, str) and chunks == "auto" else x.rechunk(chunks)
@@ -550,7 +555,7 @@ def from_array(
     if getitem is None:
         x = unlabeled(decode_table(x))
         check_plain(x)
-    if isinstance(x, np.ma.MaskedArray):
+    if isinstance(x, np.ma.MaskedArray) and missing != "nan":
         return from_numpy(x, chunks, copy)
     if not isinstance(meta, np.ndarray | np.generic | None):
         raise TypeError(
@@ -560,12 +565,21 @@ def from_array(
         copy = False  # NumPy copies these
     x = x if is_source(x) else _elements(x)
     # With `lock` or `getitem`, even a NumPy array has to be read like a file.
-    if isinstance(x, np.ndarray) and not lock and getitem is None:
+    if isinstance(x, np.ndarray) and not lock and getitem is None and not np.ma.isMaskedArray(x):
         return from_numpy(x, chunks, copy)
     dtype = None if meta is None or isinstance(x, np.ndarray) else np.dtype(meta.dtype)
     if isinstance(x, np.ndarray):
         x = snapshot(x, copy)
-    return from_source(x, chunks, dtype, lock, getitem, asarray)
+    return from_source(x, chunks, dtype, lock, getitem, asarray, missing)
+
+
+def _check_missing(missing: object, x: object) -> None:
+    if missing not in (None, "mask", "nan"):
+        raise ValueError(f'missing= must be "mask" or "nan", not {missing!r}')
+    if missing is not None and (foreign.is_lazy(x) or not is_source(x)):
+        raise TypeError(
+            f"missing= applies to files and NumPy arrays, not to {type(x).__name__}; see da.ma.filled"
+        )
 
 
 def _has_lazy_or_masked(items: Sequence[object]) -> bool:

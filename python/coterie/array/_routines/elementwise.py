@@ -26,7 +26,6 @@ from coterie.array._runtime.dispatch import (
     IMPLEMENTATIONS,
     MASK_RULES,
     dispatch,
-    ignores_dask_masks,
     like,
     push_down,
 )
@@ -414,7 +413,6 @@ def where(condition: ArrayLike, x: None = None, y: None = None) -> tuple[Array, 
 def where(condition: ArrayLike, x: ArrayLike, y: ArrayLike) -> Array: ...
 @overload
 def where(condition: ArrayLike, x: object = None, y: object = None) -> Any: ...
-@ignores_dask_masks
 def where(condition: ArrayLike, x: object = None, y: object = None) -> Any:
     """Take elements of `x` where the condition is true, and of `y` elsewhere, as :func:`numpy.where` does.
 
@@ -575,7 +573,7 @@ def fix(x: ArrayLike) -> Array:
 
 
 i0 = _lazily(np.i0)
-iscomplex = ignores_dask_masks(_lazily(np.iscomplex))
+iscomplex = _lazily(np.iscomplex)
 isneginf = _lazily(np.isneginf)
 isposinf = _lazily(np.isposinf)
 isreal = _lazily(np.isreal)
@@ -635,7 +633,6 @@ def choose(a: ArrayLike, choices: Iterable[object], mode: Any = "raise") -> Arra
     return mapped(pick, "choose", [asarray(a), *picked], dtype)
 
 
-@ignores_dask_masks
 @like(np.select)
 def select(condlist: Sequence[ArrayLike], choicelist: Sequence[object], default: object = 0) -> Array:
     """Take each element from the choice of the first condition that is true, as :func:`numpy.select` does.
@@ -659,7 +656,6 @@ def select(condlist: Sequence[ArrayLike], choicelist: Sequence[object], default:
     return astype(chosen, dtype)
 
 
-@ignores_dask_masks
 @like(np.piecewise)
 def piecewise(x: ArrayLike, condlist: Any, funclist: Sequence[Any], *args: object, **kw: object) -> Array:
     """Apply each function to the elements for which its condition is true, as :func:`numpy.piecewise` does.

@@ -10,11 +10,12 @@ import numpy as np
 
 from coterie.array._core import calls
 from coterie.array._core.base import Array, known_shape
+from coterie.array._core.calls import unmasked
 from coterie.array._core.expressions import Region
-from coterie.array._core.masks import unmasked
 from coterie.array._core.types import ArrayLike, NDArray, Span
 from coterie.array._routines import creation, elementwise, indexing, reductions, shapes
 from coterie.array._routines.elementwise import apply, astype
+from coterie.array._runtime.foreign import admit
 
 __all__ = ["groupby_reduce"]
 
@@ -78,7 +79,7 @@ def groupby_reduce(
     if func not in _NAMES:
         raise ValueError(f"func={func!r} is not one of {', '.join(_NAMES)}")
     x = unmasked(elementwise.asarray(array), groupby_reduce)
-    labels = np.asanyarray(by)
+    labels = np.asanyarray(admit(by))
     kind = x.dtype.kind
     if kind not in "biuf" and func.removeprefix("nan") not in ("count", *_POSSIBLE.get(kind, ())):
         raise TypeError(f"func={func!r} is not possible for elements of {x.dtype}; convert them by astype()")

@@ -25,13 +25,12 @@ from coterie.array._routines.arguments import check_split
 from coterie.array._routines.elementwise import asarray, astype
 from coterie.array._runtime import foreign, running
 from coterie.array._runtime.containers import replaced
-from coterie.array._runtime.dispatch import ignores_dask_masks, like
+from coterie.array._runtime.dispatch import like
 from coterie.array._runtime.running import compute
 
 __all__ = ["bincount", "histogram", "histogram2d", "histogramdd"]
 
 
-@ignores_dask_masks
 @like(np.bincount)
 def bincount(
     x: ArrayLike, weights: ArrayLike | None = None, minlength: int = 0, split_every: SplitEvery = None
@@ -162,7 +161,6 @@ def _counts(arrays: list[Array], size: int, dtype: DType) -> Array:
     return _summed(lambda *blocks: count(*blocks)[:size], "bincount", arrays, (size,), dtype)
 
 
-@ignores_dask_masks
 def histogram(
     a: ArrayLike,
     bins: Any = 10,
@@ -187,9 +185,9 @@ def histogram(
         )
     if range is not None and _shape(range) != (2,):
         raise ValueError(f"range must have two items, the least and the greatest value, not {range!r}")
-    a = asarray(a)
+    a = calls.unmasked(asarray(a), histogram)
     range = foreign.admit_all(range)
-    weights = None if weights is None else asarray(weights)
+    weights = None if weights is None else calls.unmasked(asarray(weights), histogram)
     if is_unresolved([a, weights]) or not a.ndim:  # flatten only if needed, as it may copy
         a = a.ravel()
         weights = None if weights is None else weights.ravel()
@@ -343,7 +341,6 @@ def _summed(
     return calls.in_pieces(function, name, arrays, letters, [], chunks, dtype)
 
 
-@ignores_dask_masks
 def histogram2d(
     x: ArrayLike,
     y: ArrayLike,
@@ -366,7 +363,6 @@ def histogram2d(
     return counts, first, second
 
 
-@ignores_dask_masks
 def histogramdd(
     sample: Any,
     bins: Any = 10,
@@ -389,8 +385,9 @@ def histogramdd(
     density = normed if density is None else density
     is_listed = isinstance(sample, (list, tuple))
     arrays = [asarray(one).ravel() for one in sample] if is_listed else [_as_rows(asarray(sample))]
+    arrays = [calls.unmasked(one, histogramdd) for one in arrays]
     count = len(arrays) if is_listed else arrays[0].shape[1]
-    weights = None if weights is None else asarray(weights).ravel()
+    weights = None if weights is None else calls.unmasked(asarray(weights).ravel(), histogramdd)
     (bins, range), (arrays, weights) = running.compute_before(
         foreign.admit_all((bins, range)), (arrays, weights)
     )

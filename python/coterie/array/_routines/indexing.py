@@ -25,7 +25,7 @@ from coterie.array._routines import creation, elementwise
 from coterie.array._routines.arguments import axes_of, key_along, template_of
 from coterie.array._routines.shapes import atleast_1d, moveaxis, stack, view_of, with_axis
 from coterie.array._runtime import foreign, running
-from coterie.array._runtime.dispatch import dispatch, ignores_dask_masks, ignores_unit, like, push_down
+from coterie.array._runtime.dispatch import dispatch, ignores_unit, like, push_down
 from coterie.array._runtime.inference import describe
 
 __all__ = [
@@ -735,7 +735,6 @@ def _matrix(arr: ArrayLike) -> Array:
     return arr
 
 
-@ignores_dask_masks
 @like(np.tril_indices_from)
 def tril_indices_from(arr: ArrayLike, k: int = 0) -> tuple[Array, ...]:
     """Return the indices of the lower triangle of an array, as :func:`numpy.tril_indices_from` does.
@@ -747,7 +746,6 @@ def tril_indices_from(arr: ArrayLike, k: int = 0) -> tuple[Array, ...]:
     return tril_indices(arr.shape[0], k, arr.shape[1], arr.chunks)
 
 
-@ignores_dask_masks
 @like(np.triu_indices_from)
 def triu_indices_from(arr: ArrayLike, k: int = 0) -> tuple[Array, ...]:
     """Return the indices of the upper triangle of an array, as :func:`numpy.triu_indices_from` does.
@@ -759,7 +757,6 @@ def triu_indices_from(arr: ArrayLike, k: int = 0) -> tuple[Array, ...]:
     return triu_indices(arr.shape[0], k, arr.shape[1], arr.chunks)
 
 
-@ignores_dask_masks
 @like(np.unravel_index)
 def unravel_index(indices: ArrayLike, shape: Any, order: Any = "C") -> tuple[Array, ...]:
     """Convert flat indices into an index array for each axis, as :func:`numpy.unravel_index` does.
@@ -773,7 +770,6 @@ def unravel_index(indices: ArrayLike, shape: Any, order: Any = "C") -> tuple[Arr
     return tuple(elementwise.mapped(find, "unravel_index", [x], np.int64) for find in finders)
 
 
-@ignores_dask_masks
 @like(np.ravel_multi_index)
 def ravel_multi_index(
     multi_index: Iterable[object], dims: Any, mode: Any = "raise", order: Any = "C"

@@ -1,12 +1,13 @@
 """Rules for masked arrays: how each operation treats the elements and the mask.
 
 A masked array is two arrays of the engine, its elements and its mask, so operations are fused and computed piece by piece
-as for other arrays. Operations that are not listed here raise an error instead of ignoring the mask.
+as for other arrays. Operations that are not listed here raise an error if an element is masked.
 """
 
 from __future__ import annotations
 
 import functools
+import inspect
 import math
 import operator
 from collections.abc import Callable, Sequence
@@ -15,11 +16,13 @@ from typing import Any
 import numpy as np
 
 from coterie.array._core.base import Array, arrays_in, map_arrays
-from coterie.array._core.masks import is_masked, refuse_mask
+from coterie.array._core.calls import unmasked
+from coterie.array._core.masks import is_masked
 from coterie.array._core.types import ArrayLike, Axes
 from coterie.array._routines import creation, elementwise, indexing, reductions
 from coterie.array._routines.masking import data_of, fill_of, filled, make, mask_of
 from coterie.array._runtime.dispatch import MASK_RULES
+from coterie.array._runtime.foreign import admit_all
 
 # This package's implementation of a NumPy function. Mask rules call it with unmasked arrays.
 _Routine = Callable[..., Array]
@@ -92,8 +95,8 @@ def where(condition: ArrayLike, x: object, y: object) -> Array:
 
 def _moved(function: object, routine: _Routine, x: Any, *args: object, **kwargs: object) -> Array:
     """Rearrange the elements and the mask in the same way."""
-    # Arrays after the first argument are indices or counts, whose masks NumPy ignores.
-    args, kwargs = map_arrays(data_of, (args, kwargs))
+    # Arrays after the first argument are indices or counts, which have no use for a mask.
+    args, kwargs = map_arrays(unmasked, (args, kwargs))
     x = x if function is np.concatenate else elementwise.asarray(x)
     data = routine(map_arrays(data_of, x), *args, **kwargs)
     masked = list(filter(is_masked, arrays_in(x)))
@@ -119,9 +122,9 @@ def _like(_: object, routine: _Routine, x: ArrayLike, *args: object, **kwargs: o
 def _padded(
     function: object, routine: _Routine, x: Array, width: object, mode: object = "constant", **kwargs: object
 ) -> Array:
-    # Refuse any other mode, because it would compute the padding from masked elements as well as valid ones.
+    # Any other mode would compute the padding from masked elements as well as valid ones.
     if mode not in ("constant", "edge", "reflect", "symmetric", "wrap"):
-        raise refuse_mask(function)
+        return routine(unmasked(x, function), width, mode, **kwargs)
     # A constant border is not masked, whatever its value is.
     settings = {} if mode == "constant" else kwargs
     return make(routine(data_of(x), width, mode, **kwargs), routine(mask_of(x), width, mode, **settings))
@@ -139,7 +142,7 @@ def _multiplied(
 
 
 def _scanned(function: object, routine: _Routine, x: Array, *args: object, **kwargs: object) -> Array:
-    data = routine(filled(x, 0 if function is np.cumsum else 1), *args, **kwargs)
+    data = routine(filled(x, 0 if function in (np.cumsum, np.nancumsum) else 1), *args, **kwargs)
     return make(data, mask_of(x) if data.ndim == x.ndim else mask_of(x).ravel())
 
 
@@ -147,12 +150,12 @@ def _reduced(
     function: object, routine: _Routine, x: Array, axis: Axes, keepdims: bool, **settings: Any
 ) -> Array:
     """Reduce the unmasked elements. A result is masked if no elements remain, or too few for a variance."""
+    if function in _EXTREMES and x.dtype.kind not in "biuf":
+        return routine(unmasked(x, function), axis=axis, keepdims=keepdims, **settings)
     kept = ~mask_of(x)
     if "where" in settings:
-        kept = kept & settings.pop("where")
+        kept = kept & unmasked(elementwise.asarray(settings.pop("where")), function)
     if function in _EXTREMES:
-        if x.dtype.kind not in "biuf":
-            raise refuse_mask(function)
         # Replace masked elements instead of passing `where`. `argmin` and `argmax` lack that argument, and
         # `min` would raise an error if all elements were masked.
         limit = np.asarray(reductions.limit_of(x.dtype, _EXTREMES[function]), x.dtype)
@@ -162,6 +165,19 @@ def _reduced(
     else:
         data = routine(data_of(x), axis=axis, keepdims=keepdims, where=kept, **settings)
     return make(data, reductions.sum(kept, axis=axis, keepdims=keepdims) <= settings.get("ddof", 0))
+
+
+def _skipped(function: object, routine: _Routine, *args: object, **kwargs: object) -> Array:
+    """Pass masked floats as nan to a reduction that skips nan. A result is masked if all its elements are."""
+    call = inspect.signature(routine).bind(*args, **kwargs)
+    given = call.arguments
+    x = elementwise.asarray(given["a"])
+    given["a"] = filled(x, np.nan) if x.dtype.kind == "f" else x
+    args, kwargs = map_arrays(functools.partial(unmasked, function=function), (call.args, call.kwargs))
+    data = routine(*args, **kwargs)
+    if function in (np.nanargmin, np.nanargmax) or not is_masked(x):
+        return data
+    return make(data, mask_of(x).all(given.get("axis"), keepdims=given.get("keepdims", False)))
 
 
 def _located(_: object, routine: _Routine, a: ArrayLike) -> object:
@@ -191,7 +207,8 @@ _FUNCTIONS: dict[Callable[..., object], list[object]] = {
     _like: [np.empty_like, np.full_like, np.ones_like, np.zeros_like],
     _padded: [np.pad],
     _multiplied: [np.dot, np.matmul, np.tensordot],
-    _scanned: [np.cumprod, np.cumsum],
+    _scanned: [np.cumprod, np.cumsum, np.nancumprod, np.nancumsum],
+    _skipped: [np.nanargmax, np.nanargmin, np.nanmax, np.nanmedian, np.nanmin, np.nanpercentile, np.nanquantile],
     _reduced: [
         np.all, np.any, np.argmax, np.argmin, np.max, np.mean, np.min, np.nanmean, np.nanprod, np.nanstd,
         np.nansum, np.nanvar, np.prod, np.std, np.sum, np.var,
@@ -208,10 +225,14 @@ MASK_RULES.update({function: rule for rule, functions in _FUNCTIONS.items() for 
 
 
 def plain(key: Any) -> object:
-    """Remove the masks from the arrays in an index, because NumPy ignores them."""
+    """Return an index without masks or foreign arrays. Booleans select as in NumPy; no position may be masked."""
     if type(key) is tuple:
         return tuple(map(plain, key))
-    return data_of(key) if is_masked(key) else key
+    if isinstance(key, np.ma.MaskedArray) and (key.dtype == bool or not np.ma.is_masked(key)):
+        return np.asarray(key)
+    if not is_masked(key := admit_all(key)):
+        return key
+    return data_of(key) if key.dtype == bool else unmasked(key)
 
 
 def get(x: Array, key: object) -> Array:

@@ -19,7 +19,7 @@ from coterie.array._routines import ranking, reductions
 from coterie.array._routines.arguments import axes_of, check_split
 from coterie.array._routines.elementwise import asarray, broadcast
 from coterie.array._routines.shapes import expand_dims, moveaxis, squeeze
-from coterie.array._runtime.dispatch import fills_dask_masks, like
+from coterie.array._runtime.dispatch import like
 
 __all__ = [
     "argtopk", "median", "nanmedian", "nanpercentile", "nanquantile", "percentile", "quantile", "topk",
@@ -171,7 +171,6 @@ def median(a: ArrayLike, axis: Axes = None, keepdims: bool = False) -> Array:
     return _ranked(a, axis, keepdims, np.median)
 
 
-@fills_dask_masks
 @like(np.nanmedian)
 def nanmedian(a: ArrayLike, axis: Axes = None, keepdims: bool = False) -> Array:
     """Return the median along axes without nan, as :func:`numpy.nanmedian` does.
@@ -203,7 +202,6 @@ def percentile(
     return _ranked(a, axis, keepdims, np.percentile, method, q, weights)
 
 
-@fills_dask_masks
 @like(np.nanpercentile)
 def nanpercentile(
     a: ArrayLike,
@@ -240,7 +238,6 @@ def quantile(
     return _ranked(a, axis, keepdims, np.quantile, method, q, weights)
 
 
-@fills_dask_masks
 @like(np.nanquantile)
 def nanquantile(
     a: ArrayLike,

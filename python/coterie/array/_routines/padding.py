@@ -15,7 +15,7 @@ from coterie.array._routines.arguments import axis_of, key_along
 from coterie.array._routines.creation import arange, full, tri
 from coterie.array._routines.elementwise import asarray, astype
 from coterie.array._routines.shapes import broadcast_to, concatenate, diagonal
-from coterie.array._runtime.dispatch import ignores_dask_masks, like
+from coterie.array._runtime.dispatch import like
 
 __all__ = ["diag", "pad", "tril", "triu"]
 
@@ -124,7 +124,6 @@ def _triangle(m: ArrayLike, k: int, lower: bool) -> Array:
     return elementwise.where(mask if lower else ~mask, m, np.zeros((), m.dtype))
 
 
-@ignores_dask_masks
 @like(np.tril)
 def tril(m: ArrayLike, k: int = 0) -> Array:
     """Return the lower triangle of an array, with zeros above a diagonal, as :func:`numpy.tril` does.
@@ -136,7 +135,6 @@ def tril(m: ArrayLike, k: int = 0) -> Array:
     return _triangle(m, k, lower=True)
 
 
-@ignores_dask_masks
 @like(np.triu)
 def triu(m: ArrayLike, k: int = 0) -> Array:
     """Return the upper triangle of an array, with zeros below a diagonal, as :func:`numpy.triu` does.

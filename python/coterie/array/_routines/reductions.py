@@ -16,10 +16,10 @@ import numpy as np
 
 from coterie.array._core import calls, chunking
 from coterie.array._core.base import Array, from_node, is_same, is_unresolved, known_shape, state_of
-from coterie.array._core.calls import node
+from coterie.array._core.calls import node, unmasked
 from coterie.array._core.expressions import Region
 from coterie.array._core.interface import Options, Out, SplitEvery
-from coterie.array._core.masks import is_masked, unmasked
+from coterie.array._core.masks import is_masked
 from coterie.array._core.selection import apply_mask, selection_of
 from coterie.array._core.types import ArrayLike, Axes, Chunks, DType, DTypeLike, NDArray
 from coterie.array._core.unresolved import AwaitsElements, promise
@@ -29,7 +29,7 @@ from coterie.array._routines import arguments, blocks, creation, elementwise, ma
 from coterie.array._routines.arguments import axes_of, check_split, key_along, write
 from coterie.array._routines.elementwise import asarray, astype
 from coterie.array._routines.windows import reduced_windows
-from coterie.array._runtime.dispatch import dispatch, fills_dask_masks, ignores_unit
+from coterie.array._runtime.dispatch import dispatch, ignores_unit
 
 __all__ = [
     "all", "any", "argmax", "argmin", "average", "count_nonzero", "cumprod", "cumsum", "max", "mean", "min",
@@ -922,7 +922,6 @@ def nanstd(
     return _reduce(np.nanstd, _root(_nanvar), a, axis, keepdims, options, dtype=dtype, ddof=ddof)
 
 
-@fills_dask_masks
 def nanmin(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
     """Return the minimum along axes without nan, as :func:`numpy.nanmin` does.
 
@@ -932,7 +931,6 @@ def nanmin(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options: U
     return _reduce(np.nanmin, _skip_minimum, a, axis, keepdims, options)
 
 
-@fills_dask_masks
 def nanmax(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
     """Return the maximum along axes without nan, as :func:`numpy.nanmax` does.
 
@@ -943,7 +941,6 @@ def nanmax(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options: U
 
 
 @ignores_unit
-@fills_dask_masks
 def nanargmin(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
     """Return the index of the minimum without nan, as :func:`numpy.nanargmin` does.
 
@@ -954,7 +951,6 @@ def nanargmin(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options
 
 
 @ignores_unit
-@fills_dask_masks
 def nanargmax(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
     """Return the index of the maximum without nan, as :func:`numpy.nanargmax` does.
 
@@ -1046,7 +1042,6 @@ def cumprod(
     return _scan(a, axis, dtype, out, method, np.cumprod)
 
 
-@fills_dask_masks
 def nancumsum(
     a: ArrayLike,
     axis: int | None = None,
@@ -1063,7 +1058,6 @@ def nancumsum(
     return _scan(a, axis, dtype, out, method, np.nancumsum)
 
 
-@fills_dask_masks
 def nancumprod(
     a: ArrayLike,
     axis: int | None = None,

@@ -23,7 +23,7 @@ from coterie.array._routines.differences import diff
 from coterie.array._routines.elementwise import apply, asarray, mapped
 from coterie.array._routines.shapes import concatenate
 from coterie.array._runtime import running
-from coterie.array._runtime.dispatch import ignores_dask_masks, like
+from coterie.array._runtime.dispatch import like
 
 __all__ = ["digitize", "isin", "searchsorted", "union1d", "unique"]
 
@@ -173,7 +173,6 @@ def _distinct(
     return (values, *others) if others else values
 
 
-@ignores_dask_masks
 @like(np.union1d)
 def union1d(ar1: ArrayLike, ar2: ArrayLike) -> Array:
     """Return the sorted distinct elements of two arrays, as :func:`numpy.union1d` does.
@@ -184,7 +183,6 @@ def union1d(ar1: ArrayLike, ar2: ArrayLike) -> Array:
     return unique(concatenate([ar1, ar2], axis=None))
 
 
-@ignores_dask_masks
 @like(np.isin)
 def isin(
     element: ArrayLike,
@@ -211,7 +209,6 @@ def isin(
     return calls.in_pieces(find, "isin", [element, tests], letters, range(element.ndim), element.chunks, bool)
 
 
-@ignores_dask_masks
 @like(np.searchsorted)
 def searchsorted(
     a: ArrayLike, v: object, side: Literal["left", "right"] = "left", sorter: ArrayLike | None = None
@@ -236,7 +233,6 @@ def searchsorted(
     return calls.in_pieces(search, "searchsorted", arrays, letters, range(v.ndim), v.chunks, np.int64)
 
 
-@ignores_dask_masks
 @like(np.digitize)
 def digitize(a: ArrayLike, bins: ArrayLike, right: bool = False) -> Array:
     """Return the index of the bin into which each element falls, as :func:`numpy.digitize` does.

@@ -14,7 +14,7 @@ import numpy as np
 from coterie._coterie import ArrayNode
 from coterie.array._core import calls, chunking, result_chunks
 from coterie.array._core.base import Array, from_node, is_unresolved, known_shape, try_counting
-from coterie.array._core.calls import node
+from coterie.array._core.calls import node, unmasked
 from coterie.array._core.expressions import Region
 from coterie.array._core.types import (
     ArrayLike,
@@ -688,7 +688,7 @@ def insert(arr: ArrayLike, obj: Any, values: object, axis: int | None = None) ->
     """
     arr, axis = with_axis(arr, axis)
     length = arr.shape[axis]
-    obj = obj if isinstance(obj, slice) else np.asarray(obj)
+    obj = obj if isinstance(obj, slice) else np.asarray(unmasked(obj) if isinstance(obj, Array) else obj)
     indices = np.atleast_1d(np.arange(length)[obj] if isinstance(obj, slice) else obj)
     if indices.dtype.kind == "f" and np.all(indices % 1 == 0):
         indices = indices.astype(np.intp)
@@ -725,7 +725,7 @@ def delete(arr: ArrayLike, obj: Any, axis: int | None = None) -> Array:
     array([0, 3])
     """
     arr, axis = with_axis(arr, axis)
-    left = np.delete(np.arange(arr.shape[axis]), np.asarray(obj) if isinstance(obj, Array) else obj)
+    left = np.delete(np.arange(arr.shape[axis]), np.asarray(unmasked(obj)) if isinstance(obj, Array) else obj)
     runs = np.split(left, np.flatnonzero(np.diff(left) != 1) + 1) if left.size else []
     # If there are few runs, concatenate slices, which need no index per element. Otherwise, use one index array.
     if len(runs) > 64:

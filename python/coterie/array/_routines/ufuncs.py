@@ -8,12 +8,11 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 import numpy as np
 
-from coterie._base.borrowed import dask as borrowed_dask
 from coterie._base.borrowed.xarray import LABELED_ARRAYS
 from coterie.array._core.base import Array, arrays_in
 from coterie.array._core.interface import Operand
 from coterie.array._core.validation import has_unit, is_from
-from coterie.array._runtime.foreign import admit, admit_all, is_dask_array, is_delayed
+from coterie.array._runtime.foreign import admit, admit_all, is_dask_array, is_delayed, may_have_mask
 
 __all__ = [
     "Ufunc", "abs", "absolute", "add", "arccos", "arccosh", "arcsin", "arcsinh", "arctan", "arctan2",
@@ -41,16 +40,16 @@ def _admit_operands(operands: Sequence[Any]) -> Sequence[Any]:
     """Convert lazy and stored operands, unless their own library must apply the ufunc. NumPy handles the rest."""
     if any(map(_needs_own_library, operands)) or _need_alignment(operands):
         return operands
-    return list(map(admit, operands))
+    return [one if isinstance(one, np.ndarray) else admit(one) for one in operands]
 
 
 def _needs_own_library(operand: Any) -> bool:
     """Whether `admit` could lose an operand's mask, unit or class.
 
-    Even a mask that hides nothing matters for undefined results. After boolean indexing, Dask does not declare a mask.
+    After boolean indexing, Dask does not declare a mask.
     """
     if is_dask_array(operand):
-        return type(borrowed_dask.meta_of(operand)) is not np.ndarray or bool(np.isnan(operand.size))
+        return not may_have_mask(operand) or bool(np.isnan(operand.size))
     is_special = has_unit(operand) or hasattr(type(operand), "nnz") or is_delayed(operand)
     is_subclass = (
         isinstance(operand, np.ndarray) and type(operand).__array_ufunc__ is not np.ndarray.__array_ufunc__

@@ -2,7 +2,7 @@
 
 Routines are written for ordinary arrays, and pass any other array to `dispatch`. Most routines do so through `@like`:
 
-    an argument has a mask     the function's rule in `MASK_RULES` handles it; without a rule, it is refused
+    an argument has a mask     the function's rule in `MASK_RULES` handles it; without a rule, no element may be masked
     the elements are objects   NumPy's function is called on whole arrays (`AwaitsElements`)
     a length is unknown        the routine is called again when the lengths are known (`AwaitsLengths`)
 
@@ -18,15 +18,15 @@ from typing import Any, TypeVar, cast
 
 import numpy as np
 
-from coterie.array._core import adapters
 from coterie.array._core.base import arrays_in, is_unresolved, map_arrays
-from coterie.array._core.masks import is_masked, refuse_mask
+from coterie.array._core.calls import unmasked
+from coterie.array._core.masks import is_masked
 from coterie.array._core.memory import snapshots
 from coterie.array._core.selection import before_selection
 from coterie.array._core.types import Function
 from coterie.array._core.unresolved import AwaitsElements, AwaitsLengths
 from coterie.array._core.validation import has_unit
-from coterie.array._runtime.foreign import admit_all, may_have_mask
+from coterie.array._runtime.foreign import admit_all
 from coterie.array._runtime.inference import call_on_ones, describe
 
 _F = TypeVar("_F", bound=Function)
@@ -57,13 +57,8 @@ def like(numpy_function: Function, elementwise: bool = False) -> Callable[[_F], 
 
 
 def ignores_dask_masks(function: _F) -> _F:
-    """Pass a function Dask's masked arrays without their masks, because NumPy's function of that name ignores them."""
-    return _converting(function, lambda x: adapters.dask().drop_mask(x))
-
-
-def fills_dask_masks(function: _F) -> _F:
-    """Pass a function that skips nan Dask's arrays of floats with nan in place of their masked elements."""
-    return _converting(function, lambda x: adapters.dask().fill_mask(x))
+    """Return the function unchanged."""
+    return function
 
 
 def ignores_unit(function: _F) -> _F:
@@ -73,15 +68,6 @@ def ignores_unit(function: _F) -> _F:
     def wrapper(*args: Any, **kwargs: object) -> object:
         if args and has_unit(args[0]) and not np.any(getattr(args[0], "mask", False)):
             args = (np.asarray(args[0]), *args[1:])
-        return function(*args, **kwargs)
-
-    return cast("_F", wrapper)
-
-
-def _converting(function: _F, convert: Callable[[Any], object]) -> _F:
-    @functools.wraps(function)
-    def wrapper(*args: object, **kwargs: object) -> object:
-        args, kwargs = map_arrays(convert, (args, kwargs), may_have_mask)
         return function(*args, **kwargs)
 
     return cast("_F", wrapper)
@@ -101,7 +87,8 @@ def dispatch(function: Function, *args: object, **kwargs: object) -> Any:
     own = IMPLEMENTATIONS.get(function, function)
     if any(map(is_masked, arrays)):
         if function not in MASK_RULES:
-            raise refuse_mask(function)
+            args, kwargs = map_arrays(functools.partial(unmasked, function=function), (args, kwargs))
+            return own(*args, **kwargs)
         return MASK_RULES[function](function, own, *args, **kwargs)
     args, kwargs = snapshots((args, kwargs))
     objects = [array.dtype for array in arrays if array.dtype.hasobject]

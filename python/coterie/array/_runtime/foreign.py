@@ -1,7 +1,7 @@
 """The one entrance for data from other libraries: `admit`.
 
     Dask's arrays and data frames            stay lazy, keep their chunks, and are computed together
-    Dask's masked arrays                     are read at once to see if they have masked elements, and then stay lazy
+    masked arrays of NumPy and Dask          keep their masks
     xarray objects with chunks               give their arrays
     Zarr and similar arrays                  are read lazily, in multiples of their stored chunks
     HDF5 and netCDF variables                get such chunks, but are read at once, so that their file may be closed
@@ -54,6 +54,8 @@ def admit(thing: Any) -> Any:
             return admit(thing.data)
         return adapters.dask().admit(thing)
     check_plain(thing)
+    if isinstance(thing, np.ma.MaskedArray) and thing is not np.ma.masked:
+        return from_numpy(thing, copy=None)
     if isinstance(thing, np.ndarray) or is_from(thing, "xarray") or not is_source(thing):
         return thing
     array = from_source(thing)

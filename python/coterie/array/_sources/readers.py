@@ -10,18 +10,21 @@ import functools
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 
 from coterie._base.contexts import contextmanager
 from coterie._base.remote import with_retries
+from coterie.array._core.masks import MASKED
 from coterie.array._core.types import DType, NDArray
 from coterie.array._core.validation import check_plain, exact, takes
 from coterie.array._sources.portable import Portable
 from coterie.array._sources.stored import is_retried, library_lock, lock_of, with_lock
 from coterie.array._sources.zarr_sources import ZarrSource, zarr_source
 
+#: What a missing element becomes. With None, it raises an error.
+Missing = Literal["mask", "nan"] | None
 # The value for a missing element, for each kind of dtype that has one.
 _MISSING = {"f": np.nan, "c": np.nan, "M": "NaT", "m": "NaT", "S": b"", "U": ""}
 # The attributes that a netCDF variable uses to declare that elements may be missing.
@@ -45,7 +48,7 @@ def holding(lock: Any) -> Iterator[None]:
             yield
 
 
-def dtype_of(source: Any) -> DType:
+def dtype_of(source: Any, missing: Missing = None) -> DType:
     """Return the dtype of the elements that reading from an object gives.
 
     This differs from the declared dtype only for netCDF4's variables. An empty slice shows it without reading the file.
@@ -53,7 +56,7 @@ def dtype_of(source: Any) -> DType:
     # netCDF4 gives `str` as the dtype of strings of any length, which it reads as objects.
     declared = np.dtype(source.dtype) if source.dtype is not str else np.dtype(object)
     if not hasattr(source, "set_auto_maskandscale"):
-        return declared
+        return _with_nan(declared) if missing == "nan" and isinstance(source, np.ma.MaskedArray) else declared
     if getattr(source, "chartostring", False) and hasattr(source, "_Encoding") and declared.kind == "S":
         raise ValueError(
             "the variable gives strings, which have one axis less than its characters; "
@@ -65,8 +68,18 @@ def dtype_of(source: Any) -> DType:
     may_miss = isinstance(empty, np.ma.MaskedArray) and any(
         hasattr(source, name) for name in _DECLARES_MISSING
     )
-    # A missing integer becomes nan. float32 can hold every 16-bit integer, and float64 every 32-bit integer.
-    return np.result_type(actual, np.float32) if may_miss and actual.kind in "iu" else actual
+    return _with_nan(actual) if may_miss and missing == "nan" else actual
+
+
+def _with_nan(dtype: DType) -> DType:
+    # float32 can hold every 16-bit integer, and float64 every 32-bit integer.
+    return np.result_type(dtype, np.float32) if dtype.kind in "iu" else dtype
+
+
+def fill_value_in(source: Any) -> object:
+    """Return the number that stands for a missing element in a netCDF variable, or None for the default."""
+    values = (getattr(source, name, None) for name in ("missing_value", "_FillValue"))
+    return next((value for value in values if isinstance(value, np.number)), None)
 
 
 @dataclass(eq=False)
@@ -82,16 +95,19 @@ class Reader:
     getitem: Callable[..., Any] | None
     #: If False, a part that is not a NumPy array is refused. Otherwise it is converted.
     asarray: bool | None
+    #: With "mask", `dtype` is that of records with an element and its mask. Older pickles rely on the default.
+    missing: Missing = "nan"
 
     def __post_init__(self) -> None:
         self._is_retried = is_retried(self.source)
         self._zarr: ZarrSource | None = zarr_source(self.source) if self.getitem is None else None
-        has_settings = self.lock or self.asarray is False
+        has_settings = self.lock or self.asarray is False or self.missing == "mask"
         #: Whether a read needs no lock and calls no function of the user, because it only decodes a Zarr array.
         self.is_direct = self._zarr is not None and self._zarr.is_elementwise and not has_settings
 
     def __reduce__(self) -> tuple[object, ...]:
-        return Reader, (Portable(self.source), self.dtype, Portable(self.lock), self.getitem, self.asarray)
+        settings = Portable(self.lock), self.getitem, self.asarray, self.missing
+        return Reader, (Portable(self.source), self.dtype, *settings)
 
     def __call__(self, region: tuple[tuple[int, int], ...]) -> NDArray:
         """Read a region, which has a start and an end along each axis."""
@@ -115,6 +131,13 @@ class Reader:
             )
         if type(block) is np.ndarray and block.dtype == self.dtype:
             return block
+        if self.missing == "mask":
+            records = np.empty(shape, self.dtype)
+            records[MASKED[1]] = np.ma.getmaskarray(block)
+            # The constant `masked` is a float, whatever the variable holds.
+            data = np.zeros((), self.dtype[0]) if block is np.ma.masked else np.asarray(block)
+            records[MASKED[0]] = exact(data, self.dtype[0], f"reading {self._name}")
+            return records
         if np.any(missing := np.ma.getmask(block)):
             return self._filled(np.asarray(block), missing)
         return exact(np.asarray(block), self.dtype, f"reading {self._name}")
@@ -150,6 +173,12 @@ class Reader:
 
     def _filled(self, block: NDArray, missing: NDArray | np.bool_) -> NDArray:
         """Return the elements with the missing ones replaced by nan, NaT or empty text."""
+        # netCDF4 also masks the padding of text, which is no missing value.
+        if self.missing is None and self.dtype.kind not in "SU":
+            raise ValueError(
+                f'elements of {self._name} are missing; use da.from_array(x, missing="mask") for a masked array, as in '
+                'Dask, or missing="nan" to get nan for them'
+            )
         if self.dtype.kind not in _MISSING:
             raise ValueError(
                 f"elements of {self._name} are missing, which {self.dtype} cannot express; pass from_array() the "

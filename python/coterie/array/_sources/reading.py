@@ -12,11 +12,12 @@ from coterie.array._core import chunking
 from coterie.array._core.base import Array, from_node
 from coterie.array._core.calls import wrap
 from coterie.array._core.expressions import Block, BlockFunction, Region
+from coterie.array._core.masks import MASKED, Masked, with_mask
 from coterie.array._core.threads import inside
 from coterie.array._core.types import Chunks, ChunksLike, DType, NDArray
 from coterie.array._core.unresolved import AwaitsElements, promise
 from coterie.array._sources import stored
-from coterie.array._sources.readers import Reader, dtype_of
+from coterie.array._sources.readers import Missing, Reader, dtype_of, fill_value_in
 from coterie.array._sources.selected_reads import RemoteRead, ZarrRead
 
 
@@ -45,12 +46,21 @@ def from_source(
     lock: object = False,
     getitem: Callable[..., object] | None = None,
     asarray: bool | None = None,
+    missing: Missing = None,
 ) -> Array:
     """Return an array that reads the parts of a source when they are needed."""
     shape = tuple(map(int, source.shape))
-    dtype = dtype_of(source) if dtype is None else dtype
+    dtype = dtype_of(source, missing) if dtype is None else dtype
     chunks = chunking.of_source(source, chunks, shape, dtype)
-    read = Reader(source, dtype, lock, getitem, asarray)
+    if missing == "mask" and not dtype.hasobject and not dtype.names:
+        # Read elements and mask as one array of records, so that each part is read once.
+        dtype = with_mask(dtype)
+        records = from_node(
+            reading(Reader(source, dtype, lock, getitem, asarray, missing), chunks), chunks, dtype
+        )
+        data, mask = (records[name] for name in MASKED)
+        return promise(Masked(data, mask, fill_value_in(source)), chunks, data.dtype)
+    read = Reader(source, dtype, lock, getitem, asarray, "nan" if missing == "nan" else None)
     if dtype.hasobject:
         everything = tuple((0, length) for length in shape)
         return promise(AwaitsElements(lambda: read(everything), (), {}), chunks, dtype)

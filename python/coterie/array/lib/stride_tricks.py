@@ -22,7 +22,7 @@ from coterie.array._routines import creation
 from coterie.array._routines.arguments import as_tuple, axis_of
 from coterie.array._routines.elementwise import asarray
 from coterie.array._routines.windows import views
-from coterie.array._runtime.dispatch import ignores_dask_masks, like
+from coterie.array._runtime.dispatch import like
 
 __all__ = ["sliding_window_view"]
 
@@ -31,7 +31,6 @@ def __dir__() -> list[str]:
     return __all__
 
 
-@ignores_dask_masks
 @like(np.lib.stride_tricks.sliding_window_view)
 def sliding_window_view(
     x: ArrayLike,
