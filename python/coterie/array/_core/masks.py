@@ -76,8 +76,8 @@ def with_mask(dtype: DTypeLike | None) -> DType:
 def refuse_mask(name: str = "_") -> TypeError:
     """Return the error for a function that would ignore a mask."""
     return TypeError(
-        f"{'this operation' if name.startswith('_') else f'{name}()'} cannot leave out masked elements; replace "
-        "them by da.ma.filled(x, value), or select the others: da.ma.getdata(x)[~da.ma.getmaskarray(x)]"
+        f"{'this operation' if name.startswith('_') else f'{name}()'} does not support masked arrays that have "
+        "masked elements; replace them by da.ma.filled(x, value), or select the others: da.ma.getdata(x)[~da.ma.getmaskarray(x)]"
     )
 
 
