@@ -68,9 +68,10 @@ def layered_graph(collection: Any) -> Any:
     import dask.highlevelgraph as graphs
 
     graph = collection.__dask_graph__()
-    return (
-        graph if isinstance(graph, graphs.HighLevelGraph) else graph_of(*collection.__dask_layers__(), graph)
-    )
+    if isinstance(graph, graphs.HighLevelGraph):
+        return graph
+    (name,) = collection.__dask_layers__()
+    return graph_of(name, graph)
 
 
 def mapping_of(layer: object) -> object:
