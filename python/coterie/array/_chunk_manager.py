@@ -20,9 +20,9 @@ from coterie._base.borrowed import xarray as borrowed_xarray
 from coterie._base.warning import warn_caller
 from coterie.array import core
 from coterie.array._core import calls, chunking
-from coterie.array._core.base import state_of
-from coterie.array._core.expressions import Memory, last_operation
+from coterie.array._core.expressions import Memory, Operation, operations_of
 from coterie.array._core.types import AxisLike, Chunks, ChunksLike, DTypeLike, NDArray
+from coterie.array._core.unresolved import resolved_inputs
 from coterie.array._interop import xarray_hooks
 from coterie.array._io import locations, storing
 from coterie.array._routines import scans
@@ -61,26 +61,35 @@ class _Functions(ModuleType):
 def _date_field(access: Callable[..., NDArray], dates: da.Array, name: str, **settings: Any) -> da.Array:
     """Return a field of xarray's `.dt`. xarray declares integers, but the values are floats if a date is missing.
 
-    Dates in memory are checked at once. Checking others would compute them, so a missing one raises an error later.
+    So they are floats if the dates are computed from a missing one in memory, such as the fill value of `idxmax`.
+    Checking a file or a function would compute it, so a missing date from there raises an error later.
     """
     if name == "isocalendar":
         settings["chunks"] = (3,), *dates.chunks  # xarray assumes that every chunk is as long as the longest
     if dates.dtype.kind not in "mM" or np.dtype(settings.get("dtype")).kind != "i":
         return da.map_blocks(access, dates, name, **settings)
-    node = state_of(dates).node
-    source = last_operation(node) if node is not None and node.is_memory else None
-    if isinstance(source, Memory) and np.isnat(calls.as_numpy(source.elements, dates.dtype)).any():
+    if any(map(_has_missing_time, operations_of(*map(calls.node, resolved_inputs(dates))))):
         return da.map_blocks(access, dates, name, **{**settings, "dtype": float})
 
     def field(block: NDArray) -> NDArray:
         if np.isnat(block).any():
             raise ValueError(
                 f"a date is missing (NaT), but .dt.{name} of a lazy variable holds integers; "
-                f"use dates.compute().dt.{name}, which gives nan there"
+                f"use dates.where(dates.notnull()).dt.{name}, which gives floats, and nan there"
             )
         return access(block, name)
 
     return da.map_blocks(field, dates, **settings)
+
+
+def _has_missing_time(operation: Operation) -> bool:
+    elements = np.asarray(operation.elements) if isinstance(operation, Memory) else np.empty(0)
+    # The engine holds times as raw bytes.
+    return (
+        elements.dtype.kind in "VmM"
+        and elements.itemsize == 8
+        and bool(np.isnat(elements.view("m8[ns]")).any())
+    )
 
 
 def _fitted(fit_line: Callable[..., object], lines: NDArray, terms: NDArray, rcond: float | None) -> NDArray:

@@ -54,11 +54,17 @@ def test_a_missing_date_in_memory_gives_nan():
     assert DATES.chunk(2, chunked_array_type="coterie")[1:].dt.year.count().compute() == 1
 
 
-def test_a_missing_date_that_is_computed_is_refused():
-    dates = DATES.chunk(2, chunked_array_type="coterie") + np.timedelta64(1, "D")
-    assert dates[:2].dt.year.values.tolist() == [2000, 2004]
-    with pytest.raises(ValueError, match=r"missing \(NaT\).*dates.compute\(\).dt.year"):
+def test_the_day_of_a_maximum_is_nan_for_a_cell_without_values():
+    field = xr.DataArray([[np.nan, 1], [np.nan, 2]], {"n": DATES[:2].values}, ("n", "cell"))
+    days = field.chunk(cell=1, chunked_array_type="coterie").idxmax("n").dt.dayofyear
+    np.testing.assert_array_equal((days + 1).values, [np.nan, 61])
+
+
+def test_a_missing_date_from_a_function_is_refused_with_a_remedy():
+    dates = xr.DataArray(da.arange(3).map_blocks(lambda block: DATES.values[block]), dims="n")
+    with pytest.raises(ValueError, match=r"missing \(NaT\).*dates.where\(dates.notnull"):
         dates.dt.year.mean().compute()
+    assert dates.where(dates.notnull()).dt.year.mean().compute() == 2001.5
 
 
 @pytest.mark.parametrize("name", ["var", "std", "nanvar", "nanstd"])

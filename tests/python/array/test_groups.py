@@ -99,7 +99,8 @@ def test_invalid_grouped_reductions_are_refused() -> None:
         with pytest.raises(TypeError, match="astype"):
             da.groupby_reduce(x, [0, 0], name)
     with pytest.raises(TypeError, match="masked"):
-        da.groupby_reduce(da.ma.masked_equal([1, 2], 1), [0, 0], "count")[0].compute()
+        da.groupby_reduce(da.ma.masked_equal([1, 2], 1), [0, 0], "sum")[0].compute()
+    assert da.groupby_reduce(da.ma.masked_equal([1, 2], 1), [0, 0], "count")[0].tolist() == [1]
     with pytest.raises(ValueError, match="masked"):
         da.groupby_reduce([1, 2], [0, 0], expected_groups=np.ma.masked_equal([0, 1], 1))
 

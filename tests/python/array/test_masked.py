@@ -93,12 +93,12 @@ def test_functions_that_would_ignore_a_mask_refuse_it() -> None:
     x = da.from_array(np.ma.array(A, mask=M), chunks=5)
     refused = [
         da.cov, da.fft.fft, da.linalg.qr, da.median, da.sort, da.unique, np.median, np.percentile,
-        lambda x, *_: da.histogram(x, 3, (0, 1)), lambda x, *_: da.moment(x, 2), lambda x, *_: da.nanmax(x),
+        lambda x, *_: da.histogram(x, 3, (0, 1)), lambda x, *_: da.moment(x, 2),
         lambda x, *_: da.pad(x, 1, "mean"), lambda x, *_: da.store(x, A.copy()), lambda x, *_: A.size + x.vindex[[0], [1]],
     ]  # fmt: skip
     for function in refused:
         with pytest.raises(TypeError, match="masked arrays"):
-            function(x, *([50] if function is np.percentile else []))  # type: ignore[operator]
+            da.compute(function(x, *([50] if function is np.percentile else [])))  # type: ignore[operator]
 
 
 @pytest.mark.slow

@@ -12,9 +12,11 @@ from coterie.array._core import calls
 from coterie.array._core.base import Array, known_shape
 from coterie.array._core.calls import unmasked
 from coterie.array._core.expressions import Region
+from coterie.array._core.masks import is_masked
 from coterie.array._core.types import ArrayLike, NDArray, Span
 from coterie.array._routines import creation, elementwise, indexing, reductions, shapes
 from coterie.array._routines.elementwise import apply, astype
+from coterie.array._routines.masking import filled
 from coterie.array._runtime.foreign import admit
 
 __all__ = ["groupby_reduce"]
@@ -78,7 +80,11 @@ def groupby_reduce(
     """
     if func not in _NAMES:
         raise ValueError(f"func={func!r} is not one of {', '.join(_NAMES)}")
-    x = unmasked(elementwise.asarray(array), groupby_reduce)
+    x = elementwise.asarray(array)
+    if func == "count" and is_masked(x):  # integers would be counted without being read
+        x = filled(elementwise.notnull(x), False).astype(np.intp)
+        func = "sum"
+    x = unmasked(x, groupby_reduce)
     labels = np.asanyarray(admit(by))
     kind = x.dtype.kind
     if kind not in "biuf" and func.removeprefix("nan") not in ("count", *_POSSIBLE.get(kind, ())):
