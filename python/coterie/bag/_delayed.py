@@ -4,34 +4,51 @@ from __future__ import annotations
 
 import operator
 from collections import Counter
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from typing import Any
 
 from coterie._base.borrowed import dask as borrowed_dask
 from coterie._distributed import dask_graphs
 from coterie._distributed.scope import is_instance
 from coterie.bag._elements import only
-from coterie.bag._tasks import Call, Expression, as_tuple, call, once_for_several
+from coterie.bag._tasks import Call, Expression, as_tuple, call, concrete, once_for_several
 
 
-def computed(value: Any) -> object:
-    """Compute a lazy object of another library. In a computation, `expressions` replaces the calls of this function."""
+def computed(value: Any, *_own_layers: object) -> object:
+    """Compute a lazy object of another library. In a computation, `expressions` replaces the calls of this function.
+
+    The other arguments are the layers of bags in the object's graph, each as ``call(as_tuple, keys, *pieces)``.
+    """
     return value.compute(scheduler="sync")
 
 
-def expressions(uses: Sequence[tuple[Any, int]]) -> dict[int, Expression]:
-    """Return an expression for each lazy object, by the object's `id`. `uses` says how often each is needed."""
-    values = {id(value): value for value, _ in uses}
+def layers_of(value: Any) -> Mapping[str, Any]:
+    """Return the layers of one of Dask's objects by name. A data frame has none."""
+    has_layers = _is_from_dask(value) and hasattr(type(value), "__dask_layers__")
+    return getattr(value.__dask_graph__(), "layers", {}) if has_layers else {}
+
+
+def expressions(uses: Sequence[tuple[Call, int]]) -> dict[int, Expression]:
+    """Return an expression for each lazy object, by its `id`. `uses` has the calls of `computed`, and their counts."""
+    values = {id(node.args[0]): node.args[0] for node, _ in uses}
     # Other libraries have their own ways to compute, so each of their objects becomes a single task.
     inputs = {at: one if _is_from_dask(one) else _as_task(one) for at, one in values.items()}
     tasks = dask_graphs.tasks_of(inputs.values())
+    # The partitions of bags belong to this computation, so they take the place of the tasks that Dask has for them.
+    layers = {id(layer): layer.args for node, _ in uses for layer in node.args[1:]}
+    own = {key: piece for keys, *pieces in layers.values() for key, piece in zip(keys, pieces, strict=True)}
+    tasks |= {key: borrowed_dask.task_spec().DataNode(key, None) for key in own}
     roots = {at: _root(one, tasks) for at, one in inputs.items()}
-    groups = dask_graphs.groups(tasks, roots.values())
+    needed = dask_graphs.in_order(tasks, list(roots.values())) if own else ()
+    groups = dask_graphs.groups(tasks, [*roots.values(), *(key for key in needed if key in own)])
     counts = Counter(key for group in groups for key in group.inputs)
-    for value, count in uses:
-        counts[roots[id(value)]] += count
+    for node, count in uses:
+        counts[roots[id(node.args[0])]] += count
     made: dict[Hashable, Call] = {}
     for group in groups:
+        if group.key in own:
+            made[group.key] = call(as_tuple, call(concrete, own[group.key]))
+            continue
         result = call(run, group, *(made[key] for key in group.inputs))
         made[group.key] = (
             call(only, once_for_several(call(as_tuple, result))) if counts[group.key] > 1 else result

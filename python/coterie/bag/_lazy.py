@@ -14,12 +14,16 @@ import zlib
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Unpack, cast
 
+from coterie._base.borrowed import dask as borrowed_dask
 from coterie._distributed import choice, layers
 from coterie._distributed.dask_requests import Join, JoinableLayer, Needs
 from coterie._distributed.scope import has_default_client, is_future, is_instance
 from coterie.bag import _elements as each, _tasks
 from coterie.bag._bundles import ChangedError
-from coterie.bag._delayed import computed as _computed  # pickles of earlier releases expect this name
+from coterie.bag._delayed import (  # pickles of earlier releases expect this name
+    computed as _computed,
+    layers_of,
+)
 from coterie.bag._explained import explained
 from coterie.bag._pinning import is_lookup, remote_files
 from coterie.bag._running import WORKER_SETTINGS, Settings, handles, persisted_engine, running
@@ -41,7 +45,7 @@ from coterie.exceptions import ConfigError
 if TYPE_CHECKING:
     from coterie._distributed.graph import Task as GraphTask
 
-# The items that `delayed_parts` has wrapped, by Dask key. Each delayed object's graph keeps its item alive.
+# The items that `delayed_items` has wrapped, by Dask key. Each delayed object's graph keeps its item alive.
 _DELAYED: weakref.WeakValueDictionary[str, Item] = weakref.WeakValueDictionary()
 # Lazy objects are found in lists, tuples and dicts that are nested up to this deep in an argument.
 _NESTING = 4
@@ -130,8 +134,7 @@ class Item(Lazy):
 
     def to_delayed(self) -> Any:
         """Return a `dask.delayed` object that computes the value."""
-        # Use "sync", because Dask runs this call in one of its workers, which should not start another pool.
-        return _delayed()(self.compute)(scheduler=None if persisted_engine(self._expressions) else "sync")
+        return delayed_items([self])[0]
 
     @staticmethod
     def from_delayed(value: object) -> Item:
@@ -192,7 +195,9 @@ def compute(*args: object, **settings: Unpack[Settings]) -> tuple[Any, ...]:
     Dask's `compute` and `persist`, and those of its client, also run a shared step once. Each use gets its own copy of the
     elements. Threads share an object that cannot be pickled, such as a lock, and a marker such as ``object()``. If such an
     object is needed in another process, a marker is copied, and the others raise an error. A client that still holds
-    an earlier result of one of the bags computes that bag separately, so build on the bag that `persist` returned.
+    an earlier result of one of the bags computes that bag separately, so build on the bag that `persist` returned. As
+    with dask.bag, Dask makes a separate computation of a bag that is the argument of a delayed function, or the source of a
+    Dask data frame. Persist such a bag first if other results need it too.
 
     Spawned workers get copies of the globals of your script or notebook, and import other modules again. A global
     that refers to an object of such a module, such as a sentinel, refers to the worker's own object, so ``is``
@@ -269,7 +274,13 @@ def as_expression(value: Any) -> Expression:
 
         # The value stays on its cluster, as a persisted partition does.
         return Held(Handle(choice.opened(value.client), value))
-    return call(_computed, value) if _is_dasks(value) else value
+    return _from_dask(value) if _is_dasks(value) else value
+
+
+def _from_dask(value: object) -> Call:
+    """Return the expression of another library's lazy object, with the bags that it is made from."""
+    mappings = map(borrowed_dask.mapping_of, layers_of(value).values())
+    return call(_computed, value, *(one.as_input for one in mappings if isinstance(one, _Partitions)))
 
 
 def _holds_lazy(value: Any, depth: int = _NESTING) -> bool:
@@ -287,8 +298,14 @@ def _holds_lazy(value: Any, depth: int = _NESTING) -> bool:
 
 
 def delayed_parts(parts: Sequence[Expression], settings: Settings) -> list[Any]:
-    """Return a `dask.delayed` object for each partition. Shared work, such as a shuffle, is a separate object."""
-    has_settings = bool(settings)
+    """Return a `dask.delayed` object for each partition. With settings, they form a computation of their own."""
+    if settings or not parts:
+        return _delayed_tasks(parts, settings)
+    return delayed_items([Item(call(as_returned, part)) for part in parts])
+
+
+def _delayed_tasks(parts: Sequence[Expression], settings: Settings) -> list[Any]:
+    """Return a plain task of Dask for each partition. Shared work, such as a shuffle, is a separate task."""
     # Default to "sync", because Dask computes the partitions in its workers, which should not start more pools.
     if settings.keys().isdisjoint(WORKER_SETTINGS) and persisted_engine(parts) is None:
         settings = {**settings, "scheduler": "sync"}
@@ -300,13 +317,10 @@ def delayed_parts(parts: Sequence[Expression], settings: Settings) -> list[Any]:
         group = [items[index] for index in indices]
         prepared = delayed(functools.partial(_prepare, group, settings, os.urandom(16).hex()))()
         shared |= {index: compute_part(prepared, position) for position, index in enumerate(indices)}
-    results = [
+    return [
         shared[index] if index in shared else delayed(functools.partial(item.compute, **settings))()
         for index, item in enumerate(items)
     ]
-    if not has_settings:
-        _DELAYED.update({result.key: item for result, item in zip(results, items, strict=True)})
-    return results
 
 
 def _group_by_shared_work(parts: Sequence[Expression]) -> list[Sequence[int]]:
@@ -324,20 +338,23 @@ def _group_by_shared_work(parts: Sequence[Expression]) -> list[Sequence[int]]:
 
 
 def delayed_items(items: Sequence[Item]) -> list[Any]:
-    """Return a `dask.delayed` object for each item. Unlike those of `delayed_parts`, they may use a client's futures."""
+    """Return a `dask.delayed` object for each item. They share work with the other bags of a request to Dask."""
+    _delayed()
     from dask.delayed import Delayed
 
     (layer,) = items[0].__dask_layers__()
     graph = _Partitions(items).graph(layer)
     keys = [key for item in items for key in item.__dask_keys__()]
-    return [Delayed(key, graph, layer=layer)[0] for key in keys]
+    results = [Delayed(key, graph, layer=layer)[0] for key in keys]
+    _DELAYED.update({result.key: item for result, item in zip(results, items, strict=True)})
+    return results
 
 
 def _delayed_in_parallel(planned: Sequence[Expression]) -> list[Any]:
-    """Like `delayed_parts`, but with separate shared work for each set of partitions that share a task."""
+    """Like `_delayed_tasks`, but with separate shared work for each set of partitions that share a task."""
     results: dict[int, Any] = {}
     for indices in connected([[part] for part in planned]):
-        results |= zip(indices, delayed_parts([planned[index] for index in indices], {}), strict=True)
+        results |= zip(indices, _delayed_tasks([planned[index] for index in indices], {}), strict=True)
     return [results[index] for index in range(len(planned))]
 
 
@@ -378,12 +395,37 @@ def _prepare(items: list[Item], settings: Settings, name: str) -> _Prepared:
     return _Prepared(prepared)
 
 
-def _join(members: Mapping[str, _Partitions], _needs: Needs) -> Iterator[tuple[list[str], _Partitions]]:
-    """Yield one layer for each group of layers that share a step."""
+def _join(members: Mapping[str, _Partitions], needs: Needs) -> Iterator[tuple[list[str], _Partitions]]:
+    """Yield one layer for each group of layers that share a step, with each other or with Dask's own layers."""
     names = list(members)
     for indices in connected([layer.parts for layer in members.values()]):
-        if len(group := [names[index] for index in indices]) > 1:
-            yield group, _Partitions([lazy for name in group for lazy in members[name].lazies])
+        group = [names[index] for index in indices]
+        inputs = _input_graphs([part for name in group for part in members[name].parts])
+        shared = needs.layers_among(inputs.keys())
+        if len(group) > 1 or shared:
+            from dask.delayed import Delayed
+
+            values = {
+                key: Item(_from_dask(Delayed(key, inputs[name], layer=name)))
+                for name in needs.used_outside(shared)
+                for key in inputs[name].layers[name]
+                if needs.are_needed([key])
+            }
+            lazies = [lazy for name in group for lazy in members[name].lazies]
+            yield [*group, *shared], _Joint(lazies, values)
+
+
+def _input_graphs(parts: Sequence[Expression]) -> dict[str, Any]:
+    """Return a graph for the name of each of Dask's own layers that expressions take as input."""
+    values = [
+        node.args[0] for node in in_order(parts)[0] if type(node) is Call and node.function is _computed
+    ]
+    return {
+        name: value.__dask_graph__()
+        for value in values
+        for name, layer in layers_of(value).items()
+        if not isinstance(borrowed_dask.mapping_of(layer), layers.Layer)
+    }
 
 
 class _Partitions(JoinableLayer):
@@ -398,6 +440,11 @@ class _Partitions(JoinableLayer):
         self.lazies = lazies
         self._keys = list(parts)
         self.parts = list(parts.values())
+
+    @functools.cached_property
+    def as_input(self) -> Call:
+        """These partitions as an argument of `_computed`."""
+        return call(as_tuple, self._keys, *map(once_for_several, self.parts))
 
     def joiner(self) -> Join:
         return _join
@@ -429,6 +476,25 @@ class _Partitions(JoinableLayer):
         if engine is not None:
             raise ConfigError("Dask's client cannot compute this persisted bag: use its own method compute")
         return "Dask's client cannot run a shuffle, so one worker computes this bag"
+
+
+class _Joint(_Partitions):
+    """Takes over the layers of a request that share steps. `values` has an item for each key of Dask's own layers."""
+
+    def __init__(self, lazies: Sequence[Lazy], values: Mapping[Hashable, Item]) -> None:
+        super().__init__([*lazies, *values.values()])
+        self._values = {key: (each.only, *item.__dask_keys__()) for key, item in values.items()}
+
+    def local(self) -> dict[Hashable, object]:
+        return self._completed(super().local())
+
+    def sent(self) -> dict[Hashable, object]:
+        return self._completed(super().sent())
+
+    def _completed(self, tasks: dict[Hashable, object]) -> dict[Hashable, object]:
+        from coterie.bag._unfused import unfused  # it needs Dask
+
+        return unfused(self._values | tasks)
 
 
 def _joined(parts: list[list[object]], is_item: bool) -> object:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypedDict, Unpack
@@ -11,7 +13,8 @@ from coterie._base.contexts import contextmanager
 from coterie._base.sizes import parse_bytes
 from coterie._base.warning import warn_caller
 from coterie._distributed import choice
-from coterie._distributed.scope import selected_settings
+from coterie._distributed.scope import is_client, selected_settings
+from coterie._pool.progress import Watcher, bar
 from coterie.bag import _tasks as tasks
 from coterie.bag._local import Run
 from coterie.bag._sharing import Planner, in_order, inputs
@@ -74,7 +77,9 @@ def running(expressions: Sequence[Expression], /, **settings: Unpack[Settings]) 
                 "this bag was persisted on a cluster, and cannot be computed elsewhere: leave out engine= and scheduler="
             )
         if workers is None:
-            run = Run(memory, is_one_process=True)
+            run = Run(
+                memory, functools.partial(_map_here, settings.get("progress") or False), is_one_process=True
+            )
         elif isinstance(workers, Pool):
             runtime = runtime_of(workers)
             budget = max(1 << 20, memory // runtime.backend.size)
@@ -103,6 +108,19 @@ def running(expressions: Sequence[Expression], /, **settings: Unpack[Settings]) 
         run.warn()
 
 
+def _map_here(
+    progress: bool | Watcher, work: Callable[[Expression], object], parts: list[Expression]
+) -> Iterator[object]:
+    """Run the tasks of a step in the calling thread."""
+    if (shown := bar(progress, len(parts), "bag")) is None:
+        yield from map(work, parts)
+        return
+    with contextlib.closing(shown):
+        for done, result in enumerate(map(work, parts), 1):
+            shown.to(done)
+            yield result
+
+
 def handles(expressions: Sequence[Expression]) -> list[Handle]:
     """Return the inputs of expressions that are persisted on a cluster."""
     parts = itertools.chain(expressions, *map(inputs, in_order(expressions)[0])) if tasks.held else ()
@@ -128,6 +146,14 @@ def _workers(settings: Settings, persisted_on: Engine | None) -> Iterator[Engine
     if {"processes", "num_workers"} <= given or {"engine", "scheduler"} <= given:
         raise ConfigError(f"these settings cannot be combined: {', '.join(sorted(given))}")
     processes = settings.get("num_workers") if "num_workers" in given else settings.get("processes")
+    # Check this first, because the engine of `use_engine` or of a persisted bag would hide an unknown scheduler.
+    if (
+        scheduler is not None
+        and scheduler not in choice.LOCAL
+        and not is_client(choice.choose(None, scheduler, object))
+    ):
+        known = ", ".join(map(repr, choice.LOCAL))
+        raise ConfigError(f"scheduler={scheduler!r} is not one of {known}, or a distributed.Client")
     if (engine := choice.choose(engine, scheduler, lambda: persisted_on)) is not None:
         workers = _opened(engine, processes)
         if isinstance(workers, Pool) and settings.get("progress"):
@@ -142,10 +168,7 @@ def _workers(settings: Settings, persisted_on: Engine | None) -> Iterator[Engine
         options["settings"] = settings.get("settings", selected_settings.get())
         with BagPool(processes, retries=_RETRIES, name="bag", **options) as pool:
             yield pool
-    elif scheduler not in choice.ALONE:
-        known = ", ".join(map(repr, (*filter(None, _BACKENDS), *choice.ALONE)))
-        raise ConfigError(f"scheduler={scheduler!r} is not one of {known}, or a distributed.Client")
-    elif processes is not None:
+    elif processes not in (None, 1):
         raise ConfigError(
             f"scheduler={scheduler!r} uses the calling thread alone: leave out the number of processes"
         )

@@ -86,7 +86,7 @@ class Planner:
                     self._streams[node] = pieces(expression, node.count)
                 continue
             is_lazy = node.function is delayed.computed
-            rebuilt = self._delayed[id(node.args[0])] if is_lazy else node.changed(new)
+            rebuilt = self.shared([self._delayed[id(node.args[0])]])[0] if is_lazy else node.changed(new)
             if remote_files(node):
                 rebuilt = self._pins.pin(node)
             depth += 1
@@ -119,7 +119,7 @@ class Planner:
             for one in inputs(node):
                 evaluations[id(one)] += count
         calls = [node for node in nodes if type(node) is Call and node.function is delayed.computed]
-        return delayed.expressions([(node.args[0], evaluations[id(node)]) for node in calls])
+        return delayed.expressions([(node, evaluations[id(node)]) for node in calls])
 
 
 def plan_without_running(expressions: Sequence[Expression]) -> list[Expression]:
@@ -151,7 +151,7 @@ def connected(groups: Sequence[Sequence[Expression]]) -> list[list[int]]:
             steps[id(node)] = unite(inputs(node), id(node))
         elif node.function is delayed.computed:
             # Any two of Dask's objects may share a task.
-            steps[id(node)] = [id(delayed.computed)]
+            steps[id(node)] = unite(inputs(node), id(delayed.computed))
         else:
             steps[id(node)] = unite(inputs(node))
     united = [unite(group) for group in groups]

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import dask
+import dask.bag
 import pytest
 
 from coterie import ConfigError, bag
@@ -78,6 +79,45 @@ def test_a_delayed_input_of_two_bags_is_computed_once(together: Any) -> None:
     number = dask.delayed(draw)(None)
     ones, twos = together(*(bag.from_delayed([dask.delayed(list)([number] * count)]) for count in (1, 2)))
     assert twos == ones * 2
+
+
+def with_own_source(other: Callable[[Any], Any]) -> tuple[Any, Any]:
+    drawn = bag.range(4, npartitions=2).map(draw)
+    return drawn, other(drawn)
+
+
+def with_dasks_source(other: Callable[[Any], Any]) -> tuple[Any, Any]:
+    drawn = dask.bag.range(4, npartitions=2).map(draw)
+    return bag.concat([drawn]).map(abs), other(drawn)
+
+
+def as_dasks(numbers: Any) -> Any:
+    return dask.bag.from_delayed(numbers.to_delayed()).map(abs)
+
+
+# Each gives two lazy lists of the same four numbers.
+MIXTURES: dict[str, Callable[[], tuple[Any, Any]]] = {
+    "delayed partitions": lambda: with_own_source(lambda one: operator.add(*one.to_delayed())),
+    "delayed item": lambda: with_own_source(
+        lambda one: one.map(lambda n: [n]).fold(operator.add).to_delayed()
+    ),
+    "Dask's bag from ours": lambda: with_own_source(as_dasks),
+    "Dask's bag from a shuffle": lambda: with_own_source(lambda one: as_dasks(one.sort())),
+    "there and back": lambda: with_own_source(lambda one: bag.concat([as_dasks(one)])),
+    "ours from Dask's bag": lambda: with_dasks_source(lambda one: one),
+    "both from Dask's bag": lambda: with_dasks_source(lambda one: one.map(abs).filter(lambda _: True)),
+}
+
+
+@pytest.mark.parametrize("way", ["dask.compute", "without optimization", "dask.persist", "bag.compute"])
+@pytest.mark.parametrize("name", MIXTURES)
+def test_a_step_runs_once_if_dasks_collections_share_it(name: str, way: str) -> None:
+    lazies = MIXTURES[name]()
+    first = next(CALLS)
+    with dask.config.set(scheduler="threads"):
+        ours, theirs = WAYS[way](*lazies)
+    assert sorted(ours) == sorted(theirs) == list(range(first + 1, first + 5))
+    assert next(CALLS) == first + 5
 
 
 def test_each_call_computes_again() -> None:
