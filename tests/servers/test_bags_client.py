@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import dask
+import dask.bag
 import distributed
 import pytest
 
@@ -42,9 +43,29 @@ def test_the_results_of_a_random_function_belong_together(
     assert (texts, total) == (list(map(str, numbers)), sum(numbers))
 
 
-def test_shared_elements_that_cannot_be_pickled_are_computed_for_each_use(client: Any) -> None:
+def test_one_worker_shares_elements_that_cannot_be_pickled(client: Any) -> None:
     matches = bag.from_sequence(["a1", "b2"]).repartition(1).repartition(2).map(re.compile(r"(.)(.)").match)
-    assert client.gather(client.compute([matches.pluck(1), matches.pluck(2)])) == [["a", "b"], ["1", "2"]]
+    futures = client.compute([matches.pluck(1), matches.pluck(2)], workers=[min(client.nthreads())])
+    assert client.gather(futures) == [["a", "b"], ["1", "2"]]
+
+
+def test_a_step_runs_once_if_dasks_bags_share_it(client: Any) -> None:
+    ours = bag.range(4, npartitions=2).map(lambda _: random.getrandbits(50))
+    theirs = dask.bag.range(4, npartitions=2).map(lambda _: random.getrandbits(50))
+    for pair in ([ours, dask.bag.from_delayed(ours.to_delayed())], [bag.concat([theirs]), theirs.map(abs)]):
+        first, second = client.gather(client.compute(pair))
+        assert first == second
+
+
+def test_keys_with_their_own_hash_meet_equal_keys(client: Any) -> None:
+    class Code(str):
+        __slots__ = ()
+
+        def __hash__(self) -> int:
+            return hash(str(self))
+
+    keys = bag.from_sequence([kind(number) for kind in (str, Code) for number in range(9)], npartitions=4)
+    assert keys.groupby(lambda key: key).pluck(1).map(len).compute(engine=client) == [2] * 9
 
 
 def test_a_data_frame_goes_on_with_a_client(client: Any) -> None:

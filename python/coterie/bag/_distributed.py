@@ -283,7 +283,7 @@ class ClusterRun(Run):
             return totals
         may_report = _may_report(expression)
         if count == 1 and not may_report:
-            return [self._task(name, expression, _single)]
+            return [self._task(name, expression, _single_for_client if self._engine is None else _single)]
         task = self._task(
             name, expression, _announced if self._engine is None else _reported, outputs=count + 1
         )
@@ -354,15 +354,22 @@ def _may_report(expression: Expression) -> bool:
 # Functions that run on the workers
 
 
-def _reported(expression: Expression, budget: int, inputs: list[object]) -> list[Any]:
+def _reported(
+    expression: Expression, budget: int, inputs: list[object], store: each.Function = tasks.store_to_send
+) -> list[Any]:
     """Evaluate an expression. Return its stored streams, followed by a `Report`."""
-    extents, report = tasks.work(inputs, None, budget, call(tasks.store_to_send, expression))
+    extents, report = tasks.work(inputs, None, budget, call(store, expression))
     # Copy to `bytes`. A stream that the task forwards unchanged may be a view into a whole bundle's buffer.
     return [*(Stored(None, list(map(tasks.as_bytes, stream))) for stream in extents), report]
 
 
 def _single(expression: Expression, budget: int, inputs: list[object]) -> object:
     return _reported(expression, budget, inputs)[0]
+
+
+def _single_for_client(expression: Expression, budget: int, inputs: list[object]) -> object:
+    """Like `_single`. As in dask.bag, elements that cannot be pickled fail only if Dask moves them to another worker."""
+    return _reported(expression, budget, inputs, tasks.store)[0]
 
 
 def _sent(expression: Expression, budget: int, inputs: list[object]) -> list[object]:
@@ -386,7 +393,7 @@ def _elements(expression: Expression, budget: int, inputs: list[object]) -> obje
 
 def _announced(expression: Expression, budget: int, inputs: list[object]) -> list[Any]:
     """Like `_reported`, for a graph that Dask's client runs, which fetches no reports."""
-    outputs = _reported(expression, budget, inputs)
+    outputs = _reported(expression, budget, inputs, tasks.store)
     _announce(outputs[-1].skipped)
     return outputs
 
