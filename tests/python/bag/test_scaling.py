@@ -128,10 +128,11 @@ def test_take_and_delayed_writes_shuffle_once(tmp_path: Path) -> None:
 
 def test_the_shuffle_of_delayed_partitions_can_move_to_another_process() -> None:
     first, second = rows(2).sort(0).pluck(0).to_delayed()
-    (shuffle,) = first.dask.keys() & second.dask.keys()
+    (shuffle,) = first.dask.cull({first.key}).keys() & second.dask.cull({second.key}).keys()
     # The original, and its temporary file, are gone when the copy is used.
     copy = pickle.loads(cloudpickle.dumps(dask.get(dict(first.dask), shuffle)))
-    assert copy.compute(0, **SYNC) + copy.compute(1, **SYNC) == sorted([*range(3000)] * 2)
+    (start,), (end,) = (copy.compute(index, **SYNC) for index in range(2))
+    assert start + end == sorted([*range(3000)] * 2)
 
 
 def test_the_blocks_of_a_long_line_do_not_each_read_all_of_it(
