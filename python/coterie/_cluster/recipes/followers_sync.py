@@ -7,6 +7,7 @@ import contextlib
 import weakref
 from collections.abc import Callable
 from datetime import timedelta
+from functools import cached_property
 from typing import Any, NamedTuple, Self, TypeVarTuple, cast
 
 from coterie._base.former import keep_pickled_paths
@@ -34,6 +35,8 @@ _SOON = 0.02
 _RETRY_INTERVAL = 0.1
 # Seconds that a closing client waits for local copies to save their state. It waits longer if they make progress.
 _FLUSH_TIMEOUT = 2.0
+# Seconds for which a reader collects events that nobody needs.
+_EVENT_DELAY = 0.02
 
 _Ts = TypeVarTuple("_Ts")
 
@@ -88,6 +91,27 @@ class Closing:
         self.close()
 
 
+class EventDelay:
+    """Lets an event reader rest while nobody needs its events, because waking it for each costs as much as a request."""
+
+    def __init__(self) -> None:
+        self.is_allowed = False
+        self._ended = Condition()
+
+    def allow(self, is_allowed: bool) -> None:
+        """Allow the next delay, or end the present one."""
+        if is_allowed != self.is_allowed:
+            with self._ended:
+                self.is_allowed = is_allowed
+                self._ended.notify_all()
+
+    def take(self) -> None:
+        """Wait until the delay is over."""
+        with self._ended:
+            self._ended.wait_for(lambda: not self.is_allowed, _EVENT_DELAY)
+            self.is_allowed = False
+
+
 class Follower(LocalCopy):
     """Follows the changes of all keys with a prefix, in the background."""
 
@@ -95,6 +119,11 @@ class Follower(LocalCopy):
     kv: KeyValue
     changed: Condition
     _condition_type = Condition
+
+    @cached_property
+    def event_delay(self) -> EventDelay:
+        """The delay of this copy's event reader."""
+        return EventDelay()
 
     def _read(self) -> None:
         """Read all keys, and install them."""
@@ -105,6 +134,7 @@ class Follower(LocalCopy):
 
     def wait_until(self, holds: Callable[[], bool], timeout: float | None) -> bool:
         """Wait until `holds()` is true or the copy stops; return False after `timeout`."""
+        self.event_delay.allow(False)
         with self.changed:
             return self.changed.wait_for(lambda: holds() or self.failure is not None, timeout)
 
@@ -115,7 +145,13 @@ class Follower(LocalCopy):
         watch = ReplaceableWatch(self.core.watch(self.prefix, True, self.revision + 1, False))
         self.watch = watch
         # Pass a weak reference, so that an unused copy is garbage-collected, which closes its watch.
-        spawn(_apply_events, weakref.ref(self), watch, self.linger, self.lingers, end=watch.close)
+        delay = self.event_delay
+
+        def end() -> None:
+            watch.close()
+            delay.allow(False)
+
+        spawn(_apply_events, weakref.ref(self), watch, self.linger, self.lingers, delay, end=end)
         weakref.finalize(self, watch.close).atexit = False
         self._register()
         return self
@@ -170,7 +206,11 @@ def _is_unreachable(error: CoterieError | None) -> bool:
 
 
 def _apply_events(
-    follower_of: Callable[[], Follower | None], watch: ReplaceableWatch, linger: Linger, lingers: bool
+    follower_of: Callable[[], Follower | None],
+    watch: ReplaceableWatch,
+    linger: Linger,
+    lingers: bool,
+    delay: EventDelay,
 ) -> None:
     """Apply a watch's events until the watch ends. Between events, only `linger` keeps the follower alive."""
     goes_on = True
@@ -186,6 +226,8 @@ def _apply_events(
         follower = follower_of()
         goes_on = follower is not None and follower.handle(batch, failure)
         del follower  # this variable must not keep the follower alive during the next wait
+        if goes_on and delay.is_allowed:
+            delay.take()
     watch.close()
 
 

@@ -34,3 +34,16 @@ def test_an_operator_in_place_changes_nothing_and_points_to_add(
     with pytest.raises(TypeError, match="call its method add"):
         operate(counter, 1)
     assert counter.add() == 1
+
+
+def test_a_process_that_has_been_adding_alone_sees_other_additions_at_once(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Its event reader rests, here for longer than a call may take, unless a caller wakes it.
+    monkeypatch.setattr("coterie._cluster.recipes.followers_sync._EVENT_DELAY", 600)
+    own, other = connect().counter("alone"), connect().counter("alone")
+    for total, look in (21, lambda: own.value), (42, lambda: own.add(0)):
+        for _ in range(20):
+            own.add()
+        other.add()
+        assert look() == total

@@ -7,6 +7,7 @@ import contextlib
 import time
 from typing import Self
 
+from coterie._base import simulated
 from coterie._cluster.client.arguments import check_not_applying
 from coterie._cluster.client.contexts_sync import Context
 from coterie._cluster.client.threads import Mutex, Reply, owner, run_later, spawn, try_spawn
@@ -45,6 +46,8 @@ class ObjectFollower(ObjectCopy, Follower):
         self._saving = Mutex()
         # Held while a state is pickled and written.
         self._flushing = Mutex()
+        # The revision of this process's latest calls.
+        self._sent_at = 0
 
     def open(self, *, replay: bool = False) -> Self:
         """Begin to follow the object. The first process that opens it records what kind of object it is."""
@@ -187,7 +190,8 @@ class ObjectFollower(ObjectCopy, Follower):
             if not self.log.position.announced:
                 # Store the initial state in the cluster, so that it stays the same even if the factory changes later.
                 self._store()
-            self._check_migrations()
+            if self.replica.definition.version:
+                self._check_migrations()
             revision = self._append(key, value)
         except CoterieError as error:
             with self.changed:
@@ -195,6 +199,11 @@ class ObjectFollower(ObjectCopy, Follower):
                 self._act()
         else:
             self._take_sent(key, value, revision)
+            # While nobody else writes to the store, events only repeat calls that are applied already. A simulation
+            # gains nothing from a delay, and its seeds depend on the order of requests.
+            is_alone = self._sent_at + 1 == revision <= self.revision and not self.log.has_local_readers
+            self._sent_at = revision
+            self.event_delay.allow(is_alone and simulated.current.process is None)
 
     def _check_migrations(self) -> None:
         """Raise `StoppedError` if a change by this process would undo a stored migration."""

@@ -108,6 +108,8 @@ class CallCodec:
         self._codec = codec
         #: Whether calls are applied on a best-effort basis even if they came from different code, as during a replay.
         self.is_forced = False
+        # The latest command of this process with its loaded call, until that is applied.
+        self._loaded: dict[bytes, Call] = {}
 
     def encode(self, method: str, args: Arguments, named: Keywords) -> bytes:
         """Return a call of a method as bytes."""
@@ -118,11 +120,13 @@ class CallCodec:
             named = {key: operator.index(each) for key, each in named.items()}
         try:
             command = self._codec.dumps((method, args, named), self._kind)
-            self._codec.loads(command, self._kind)  # some values can be pickled, but not unpickled
+            call = self._codec.loads(command, self._kind)  # some values can be pickled, but not unpickled
         except Exception as error:
             raise ConfigError(
                 f"the arguments of {method} cannot be sent to other processes: {error}"
             ) from error
+        if not self._definition.stores_state:
+            self._loaded = {command: call}
         return command
 
     def with_sorted_shapes(self, command: bytes, state: Any) -> bytes:
@@ -148,7 +152,8 @@ class CallCodec:
     def decode(self, command: bytes, unconverted: Unconverted | None = None) -> Call:
         """Return the call in a command, or raise `CannotFollowError`."""
         try:
-            method, args, named = self._codec.load(command, unconverted, is_call=True)
+            call = self._loaded.pop(command, None) if unconverted is None else None
+            method, args, named = call or self._codec.load(command, unconverted, is_call=True)
             check_method(self._kind, method)
         except Exception as error:
             # Stop following, because skipping the command would make this copy differ from all others.
@@ -162,14 +167,15 @@ class CallCodec:
 
     def check_fields(self, command: bytes, call: Call, state: object, remedy: str = REPLAY_IT) -> bool:
         """Return whether a call may compare fields. Raise `CannotFollowError` if the caller's fields differ."""
+        if not (shapes := self._compared_shapes(command, call, state)):
+            return False
         method, _, _ = call
-        shapes = self._compared_shapes(command, call, state)
-        stored = json.loads(pickles.shapes_in(command)) if shapes and not self.is_forced else {}
+        stored = {} if self.is_forced else json.loads(pickles.shapes_in(command))
         for name in shapes.keys() & stored.keys():
             if shapes[name][1:] != stored[name][1:]:
                 reason = f"{method} was called with other fields in {name or self._kind.__name__}, so other values may be equal here"
                 raise CannotFollowError(reason, remedy)
-        return bool(shapes)
+        return True
 
     def _compared_shapes(self, command: bytes, call: Call, state: Any) -> dict[str, Shape]:
         """Return this process's shapes of the classes whose instances a call may compare by their fields."""

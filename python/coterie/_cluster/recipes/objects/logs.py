@@ -230,11 +230,11 @@ class CallLog:
                 self._take_entry(event.entry)
             elif event.key == self.keys.kind:  # other keys are deleted when a snapshot contains their calls
                 raise self.deletion()
-        self._advance(events[-1].revision)
+        self._advance(events[-1].entry.mod_revision)
 
     def _advance(self, revision: int) -> None:
         self.position.revision = max(self.position.revision, revision)
-        if self._is_open:
+        if self._is_open and self.replica.definition.version:
             self.replica.migrate()
             self._effects.saves |= self.snapshots.has_unsaved_migration()
 
@@ -281,8 +281,9 @@ class CallLog:
         if not (callers := self.outbox.callers.pop(key, None)):
             return
         # If other processes may be unable to apply these calls, each caller stores a snapshot before it returns.
-        has_local_error = any(isinstance(each.error, LOCAL_ERRORS) for each in outcomes)
-        is_urgent = has_local_error or self.snapshots.is_mixed()
+        is_urgent = self.snapshots.is_mixed()
+        for outcome in outcomes:
+            is_urgent |= isinstance(outcome.error, LOCAL_ERRORS)
         # Usually only one process writes a periodic snapshot: the one whose call completes the snapshot interval.
         is_due = self.replica.history.is_at_snapshot
         saved = self.snapshots.snapshot_at(revision) if is_urgent or is_due else None

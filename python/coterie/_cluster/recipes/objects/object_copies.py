@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, ClassVar
 
 from coterie._base.interrupts import Uninterrupted
-from coterie._cluster.client.values import Entries, Entry, Event
+from coterie._cluster.client.values import Entries, Entry, Event, RawEvent
 from coterie._cluster.recipes.copies import AnyContext, LocalCopy
 from coterie._cluster.recipes.objects.errors import log as logger
 from coterie._cluster.recipes.objects.logs import CallLog
@@ -85,9 +85,9 @@ class ObjectCopy(LocalCopy):
 
     def _take_sent(self, key: bytes, value: bytes, revision: int) -> None:
         """Apply this process's calls without waiting for their event, if they directly follow the last event."""
-        with self.changed:
-            if self.revision == revision - 1:
-                self._take_events([Event("put", Entry(key, value, revision, revision, 1, 0), None)])
+        # This needs no lock, because the revision only grows, and `_take_events` skips what has arrived meanwhile.
+        if self.revision == revision - 1:
+            self._take_events([Event("put", Entry(key, value, revision, revision, 1, 0), None)])
 
     def _take_log(self, entries: Entries, parts: Sequence[Entry]) -> bool:
         """Load the log's keys and a snapshot's parts. Return False if they have to be read again."""
@@ -99,11 +99,11 @@ class ObjectCopy(LocalCopy):
                 self._act()
                 self.changed.notify_all()
 
-    def _take_events(self, events: list[Event]) -> None:
+    def _take_batch(self, batch: list[RawEvent]) -> None:
         # Each call from this process arrives twice: in the response and as a watch event. Skip the duplicate
         # quickly, because the calling thread may be waiting for the GIL.
-        if events[-1].revision > self.revision:
-            super()._take_events(events)
+        if Entry(*batch[-1][1]).mod_revision > self.revision:
+            super()._take_batch(batch)
 
     def _apply(self, events: list[Event]) -> None:
         with self._progress.computing():

@@ -84,16 +84,19 @@ class Outbox:
 
     def next_batch(self) -> tuple[bytes, bytes]:
         """Return a key and a value with as many of the waiting calls as fit."""
-        batch = list[Unsent]()
+        commands: list[bytes] = []
+        callers = []
         size = 0
         # Always take the first call, even if it alone exceeds `PART` bytes.
-        while self._unsent and (not batch or size + len(self._unsent[0].command) < PART):
-            batch.append(self._unsent.popleft())
-            size += len(batch[-1].command)
+        while self._unsent and (not commands or size + len(self._unsent[0].command) < PART):
+            command, caller, _ = self._unsent.popleft()
+            commands.append(command)
+            callers.append(caller)
+            size += len(command)
         key = self.new_key() + b"." + self._tag
         # Register the callers before sending the request, because the watch event may arrive before the response.
-        self.callers[key] = [call.caller for call in batch]
-        return key, packed(call.command for call in batch)
+        self.callers[key] = callers
+        return key, packed(commands)
 
     def new_key(self) -> bytes:
         """Return an unused key of the log."""

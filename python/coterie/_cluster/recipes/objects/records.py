@@ -43,7 +43,7 @@ class LogKeys:
 
 def packed(commands: Iterable[bytes]) -> bytes:
     """Return several commands as one value."""
-    return b"".join(len(command).to_bytes(4) + command for command in commands)
+    return b"".join([len(command).to_bytes(4) + command for command in commands])
 
 
 def unpacked(batch: bytes) -> Iterator[bytes]:

@@ -19,6 +19,7 @@ from coterie._cluster.recipes.objects.methods import Arguments, Keywords
 from coterie._cluster.recipes.objects.migrations import Migration
 from coterie._cluster.recipes.objects.records import Saved, Snapshot, folder_of, tag_of, unpacked, version_of
 from coterie._cluster.recipes.objects.results import Items, detach_error, for_caller
+from coterie._cluster.recipes.pickling.copies import IMMUTABLE
 from coterie._cluster.recipes.pickling.pickles import held_ids
 from coterie.exceptions import ConfigError, StoppedError, UnknownOutcomeError
 
@@ -141,10 +142,11 @@ class Replica:
         """Return the calls to apply next, or raise `CannotFollowError` before any of them has an effect."""
         calls = []
         compares = False
+        runs_key = False
         for command in unpacked(batch):
-            calls.append(self.calls.decode(command))
-            compares |= self.calls.check_fields(command, calls[-1], self.state)
-        runs_key = any(method == "sort" and named.get("key") for method, _, named in calls)
+            calls.append(call := self.calls.decode(command))
+            compares |= self.calls.check_fields(command, call, self.state)
+            runs_key |= call[0] == "sort" and bool(call[2].get("key"))
         self.history.has_run_key |= runs_key
         if compares or runs_key:
             self.history.compared = self.history.commands + len(calls)
@@ -158,7 +160,9 @@ class Replica:
         try:
             value = self.definition.call(state, method, args, named)
             # Consume iterators right away, because a generator's body runs only when it is iterated.
-            return Outcome(Items(value) if isinstance(value, Iterator) else value, None)
+            return Outcome(
+                Items(value) if type(value) not in IMMUTABLE and isinstance(value, Iterator) else value, None
+            )
         except BaseException as error:  # noqa: BLE001 - the caller raises it
             return Outcome(None, error)
         finally:
@@ -169,6 +173,8 @@ class Replica:
         method, args, _ = call
         if outcome.error is not None:
             detach_error(outcome.error)
+            return outcome
+        if type(outcome.value) in IMMUTABLE:
             return outcome
         held = functools.partial(held_ids, state) if self.definition.stores_state else None
         try:

@@ -49,6 +49,8 @@ class SnapshotPolicy:
 
     def is_needed(self) -> bool:
         """Return whether a process with different code could not rebuild the state from what is stored."""
+        if not (self._history.compared or self._replica.definition.has_code):
+            return False  # the usual case, which each call checks
         has_calls = self.has_unsaved_calls() and self._depends_on_code()
         return has_calls or self.has_unsaved_migration()
 
