@@ -87,7 +87,7 @@ class Cache(BaseCache):  # type: ignore[misc]
         return self._entries().get(self._key(key, version), default)
 
     def get_many(self, keys: Iterable[str], version: int | None = None) -> dict[str, Any]:
-        """Return the values of those keys that exist."""
+        """Return the values of those keys that exist. They are not read atomically."""
         names = {self._key(key, version): key for key in keys}
         return {names[key]: value for key, value in self._entries().get_many(list(names)).items()}
 

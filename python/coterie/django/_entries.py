@@ -22,6 +22,7 @@ from coterie._cluster.client.values import Entry
 from coterie._cluster.recipes.caches.results import size_of
 from coterie._cluster.recipes.followers_sync import delete_each
 from coterie.django._increments import Batch, batches, streaks
+from coterie.django._reads import can_pipeline, read_pipelined
 from coterie.django._space import Space
 from coterie.exceptions import OverloadedError, QuotaError
 
@@ -29,7 +30,7 @@ from coterie.exceptions import OverloadedError, QuotaError
 _DEADLINE = struct.Struct("<d")
 # It is fixed, so that sites can run several versions of Python side by side.
 _PICKLE_PROTOCOL = 5
-# Up to this many keys are read one by one, because a transaction waits for the members' disks and a read does not.
+# Without pipelining, up to this many keys are read one by one, because a transaction may wait for a disk.
 _SINGLE_READS_MAX = 8
 # The longest pause after a conflict with another writer, in seconds.
 _BACKOFF_MAX = 0.02
@@ -140,12 +141,18 @@ class Entries:
 
     def _read(self, keys: Sequence[bytes]) -> Iterator[tuple[bytes, bytes]]:
         """Yield the keys that the store has, with their stored values."""
-        if len(keys) <= _SINGLE_READS_MAX:
+        is_pipelined = len(keys) > 1 and can_pipeline(self._context)
+        if len(keys) <= _SINGLE_READS_MAX and not is_pipelined:
             yield from ((key, stored) for key in keys if (stored := self._kv.get(key)) is not None)
             return
         for at in range(0, len(keys), STEPS_MAX):
+            some = keys[at : at + STEPS_MAX]
+            if is_pipelined:
+                pairs = zip(some, read_pipelined(self._context, some), strict=True)
+                yield from ((key, stored) for key, stored in pairs if stored is not None)
+                continue
             transaction = self._kv.transaction()
-            for key in keys[at : at + STEPS_MAX]:
+            for key in some:
                 transaction.get(key)
             yield from (each[:2] for each in transaction.commit().results if isinstance(each, Entry))
 

@@ -147,6 +147,25 @@ def test_many_keys_pass_the_limits_of_a_transaction_in_few_writes(cache, client)
     assert client.kv.count(HOME) == 0
 
 
+def test_get_many_reads_from_a_member_without_adding_to_its_log(member):
+    cache = Cache(member.url, {})
+    data = {f"key{number}": number for number in range(300)}
+    cache.set_many(data, None)
+    with coterie.connect(member.url) as client, ThreadPoolExecutor(4) as threads:
+        before = client.status().committed
+        assert list(threads.map(cache.get_many, [["missing", *data]] * 8)) == [data] * 8
+        assert client.status().committed - before < 8
+    cache._client().close()
+
+
+def test_get_many_raises_when_no_member_answers(member, monkeypatch):
+    cache = Cache(member.url, {})
+    monkeypatch.setattr(cache._client(), "_timeout", 0.1)
+    member.close()
+    with pytest.raises(coterie.UnavailableError):
+        cache.get_many("abc")
+
+
 def test_clear_spares_other_caches_keys_locks_and_jobs(url, cache, client):
     others = [Cache(url, {"KEY_PREFIX": prefix}) for prefix in ("a", "/", ":1")]
     others.append(Cache(url, {"OPTIONS": {"name": "sessions"}}))
