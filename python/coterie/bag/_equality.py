@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import zlib
 from collections import UserString
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum, auto
@@ -50,6 +50,13 @@ def canonical(key: Any) -> object:
         return _Missing.NAN
     here.location = None  # keys are checked after grouping, when the reader has moved on
     raise ValueError(f"the key {key!r} is not equal to itself: use a tuple of its fields as the key")
+
+
+def with_nan(keys: Collection[object]) -> list[object]:
+    """Return the keys that are or contain NaN."""
+    return (
+        [] if _NEVER_NAN.issuperset(map(type, keys)) else [key for key in keys if canonical(key) is not key]
+    )
 
 
 def stable_hash(key: Any) -> int:

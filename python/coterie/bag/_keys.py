@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 from coterie._coterie import bag_packed, bag_sums, bag_unpacked
 from coterie._distributed.cancellation import checked
 from coterie.bag._elements import Function, check_pair
-from coterie.bag._equality import OwnHashError, canonical, partial_hash, stable_hash
+from coterie.bag._equality import OwnHashError, canonical, partial_hash, stable_hash, with_nan
 from coterie.bag._known import Lines, merged_words
 from coterie.bag._sorting import ordered
 from coterie.bag._spilling import GROWTH, divided, pickled_size
@@ -99,17 +99,13 @@ def merged(merge: Merge, *parts: Stored) -> Iterable[Pair]:
     totals: Groups = {}
     # sum() starts from 0, whereas reduce_by_key() starts from the first value, which may be a string or a list.
     bag_sums(totals, pairs, from_zero=merge is sum)
-    return _merged(merge, _grouped(totals.items())) if _with_nan(totals) else totals.items()
-
-
-def _with_nan(keys: Iterable[object]) -> list[object]:
-    return [key for key in keys if canonical(key) is not key]
+    return _merged(merge, _grouped(totals.items())) if with_nan(totals) else totals.items()
 
 
 def _merged(merge: Merge, groups: dict[object, list[object]]) -> Iterator[Pair]:
     # As in a dict, the first of several equal keys stands for all.
     firsts: dict[object, object] = {}
-    for key in _with_nan(groups):
+    for key in with_nan(groups):
         if (first := firsts.setdefault(canonical(key), key)) is not key:
             groups[first] += groups.pop(key)
     # Each group is dropped as soon as it is merged, so that its memory is free for the results.
@@ -217,7 +213,7 @@ def add_folded(
             total = new
             # Unite NaNs at once, because `function` may be unable to merge two results.
             if type(name) is not str and type(name) is not int and (united := canonical(name)) is not name:
-                firsts = firsts or {canonical(one): one for one in _with_nan(groups)}
+                firsts = firsts or {canonical(one): one for one in with_nan(groups)}
                 name = firsts.setdefault(united, name)
                 total = groups.get(name, new)
         if total is not new:
@@ -314,7 +310,7 @@ def table_keys(table: Stored, key: Function) -> Container[object]:
 
 def _indexed(table: Stored, key: Function) -> dict[object, list[object]]:
     groups = _grouped(keyed(key, table))
-    for name in _with_nan(groups):
+    for name in with_nan(groups):
         groups.setdefault(canonical(name), []).extend(groups.pop(name))
     return groups
 
