@@ -71,6 +71,24 @@ def test_the_server_ends_a_deadlock(database):
     assert "waits for a lock" in report_of(test, psycopg.errors.DeadlockDetected)
 
 
+@pytest.mark.parametrize("count", [1, 2])
+def test_an_actor_makes_one_two_phase_transaction_after_another(database, count):
+    def add():
+        with coterie.connect("memory:") as client, database.connect() as one, database.connect() as other:
+            for _ in range(3):
+                with coterie.transaction(client, *[one, other][:count]):
+                    one.execute("UPDATE visits SET count = count + 1")
+
+    @actors(seeds=1, faults=[])
+    def test(world):
+        database.run("UPDATE visits SET count = 0")
+        world.start(add)
+        world.run()
+        assert database.count() == 3
+
+    test()
+
+
 def test_a_lock_of_a_fixture_is_refused(database):
     with closing(database.connect()) as connection:
         connection.execute("UPDATE visits SET count = 1")

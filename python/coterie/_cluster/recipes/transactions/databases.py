@@ -31,6 +31,7 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Literal, NamedTuple
 
+from coterie._base import simulated
 from coterie._base.exports import public
 from coterie.exceptions import UnknownOutcomeError
 
@@ -181,6 +182,8 @@ class Threads:
 
     def _submit(self, call: Callable[[], object]) -> Callable[[], BaseException | None] | None:
         """Begin a call, and return the function that waits for its end; None if no thread can start."""
+        if simulated.current.process is not None:  # a helper would wait outside the simulation
+            return None
         try:
             inbox = self._idle.pop()
         except IndexError:
