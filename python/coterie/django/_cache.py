@@ -15,8 +15,8 @@ from coterie._base.simulated import PerProcess
 from coterie._cluster.client.arguments import refused
 from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.client.keys import prefix_of
+from coterie._cluster.connect.client_sync import Client
 from coterie._cluster.connect.following import shared_client, test_client
-from coterie._cluster.connect.interface_sync import Client
 from coterie.django._entries import Entries
 from coterie.django._space import EntryTooLargeError, Space, log
 from coterie.exceptions import ConfigError

@@ -19,7 +19,7 @@ from typing import Any
 from coterie._cluster.client.contexts_sync import Context
 from coterie._cluster.client.cores import OUTAGES, STEPS_MAX
 from coterie._cluster.client.values import Entry
-from coterie._cluster.recipes.caches.results import size_of
+from coterie._cluster.recipes.caches.budgets import size_of
 from coterie._cluster.recipes.followers_sync import delete_each
 from coterie.django._increments import Batch, batches, streaks
 from coterie.django._reads import can_pipeline, read_pipelined

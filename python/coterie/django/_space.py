@@ -11,8 +11,8 @@ from coterie._cluster.client.cores import STEPS_MAX
 from coterie._cluster.client.keys import keys_after, range_arguments
 from coterie._cluster.client.keyvalue_sync import KeyValue
 from coterie._cluster.client.values import Entry
+from coterie._cluster.recipes.caches.budgets import DEFAULT_RESERVE, Budget, size_of
 from coterie._cluster.recipes.caches.caches_sync import measure
-from coterie._cluster.recipes.caches.results import DEFAULT_RESERVE, Budget, size_of
 from coterie.exceptions import QuotaError
 
 log = logging.getLogger("coterie.django")

@@ -25,11 +25,7 @@ from coterie._base.former import keep_pickled_paths
 from coterie._cluster.client.arguments import refused
 from coterie._cluster.client.connections import connectors
 from coterie._cluster.client.values import Entry
-from coterie._cluster.recipes.caches.budgets import (
-    DEFAULT_RESERVE as DEFAULT_RESERVE,  # noqa: PLC0414 - for `coterie.django`
-    Budget as Budget,  # noqa: PLC0414 - for `coterie.django`
-    size_of as size_of,  # noqa: PLC0414 - for `coterie.django`
-)
+from coterie._cluster.recipes.caches.budgets import Budget, size_of
 from coterie._cluster.recipes.caches.equality import plain_digest
 from coterie._cluster.recipes.caches.names import Identity
 from coterie._cluster.recipes.objects.methods import Arguments, Keywords
