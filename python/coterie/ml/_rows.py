@@ -24,6 +24,7 @@ from coterie.array._core.masks import is_masked
 from coterie.array._core.selection import selection_of
 from coterie.array._core.types import DType, NDArray, Shape
 from coterie.array._core.unresolved import AwaitsLengths, Part, promise
+from coterie.array._core.validation import fitting
 from coterie.array._routines.products import one_thread
 from coterie.array._runtime import running
 from coterie.exceptions import ConfigError
@@ -169,15 +170,19 @@ class Rows:
         size = sum(array.nbytes for array in self._arrays)
         # Compute small arrays once and keep them, because a pass over them takes less time than starting threads.
         is_small = engine is None and size < block
-        self._held = [np.asarray(array) for array in compute(*self._arrays)] if is_small else None
+        self._held = list(map(np.asarray, self._as_declared(compute(*self._arrays)))) if is_small else None
         room = free_memory() if memory_limit is None else limit
         fits = engine is None and not is_small and size <= room / 2
         if keeps and fits and any(map(_has_calls, self._arrays)):
             # persist() keeps the block ranges, so it does not change the order in which sums are merged.
-            self._arrays = list(persist(*self._arrays, memory_limit=memory_limit))
+            self._arrays = self._as_declared(persist(*self._arrays, memory_limit=memory_limit))
             self._limit = None if memory_limit is None else limit - size
         elif compares and not is_small and (engine is None or (engine.is_local and size <= room / 2)):
             self._keep_users_blocks()
+
+    def _as_declared(self, results: Sequence[Any]) -> list[Any]:
+        """Check the shapes of the computed arrays, on which the ranges of rows rely."""
+        return [fitting(new, old.shape, "a function") for new, old in zip(results, self._arrays, strict=True)]
 
     def _keep_users_blocks(self) -> None:
         with running.request(self._arrays, engine=self._engine, memory_limit=self._limit) as context:

@@ -6,17 +6,79 @@ import numpy as np
 import pytest
 import xarray as xr
 
+import coterie
 import coterie.array as da
 
 pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")
 
 
+RESHAPING = {
+    "sums": lambda block: np.array([[block.sum()]]),
+    "a filter": lambda block: block[:, block[0] % 6 != 1],
+    "one block": lambda block: block[:, :1] if block[0, 0] % 6 else block,
+    "transposed": np.transpose,
+}
+GRID = np.arange(12).reshape(2, 6)
+
+
 @pytest.mark.parametrize("compute", [da.compute, da.persist, dask.compute])
-@pytest.mark.parametrize("dtype", [float, object, str])
-@pytest.mark.parametrize("function", [np.transpose, lambda block: block[:, :1]])
-def test_a_block_of_another_shape_is_refused(function, dtype, compute):
-    with pytest.raises(ValueError, match=r"should have the shape \(1, 3\); chunks="):
-        compute(da.ones((2, 3), chunks=(1, 3)).map_blocks(function, dtype=dtype))
+@pytest.mark.parametrize("name", RESHAPING)
+def test_blocks_of_other_shapes_are_joined_as_in_dask(name, compute):
+    calls = []
+    x = da.from_array(GRID, (1, 3)).map_blocks(lambda b: calls.append(1) or RESHAPING[name](b), dtype=int)
+    expected = dask.array.from_array(GRID, (1, 3)).map_blocks(RESHAPING[name], dtype=int).compute()
+    np.testing.assert_array_equal(np.asarray(compute(x)[0]), expected, strict=True)
+    assert len(calls) == 4
+
+
+def test_sums_and_filters_need_no_chunks():
+    x = da.arange(10, chunks=5)
+    assert x.map_blocks(np.sum).compute().tolist() == [10, 35]
+    assert x.rechunk(-1).map_blocks(np.sum).compute() == 45
+    even = da.blockwise(lambda block: block[block % 2 == 0], "i", x, "i", dtype=int)
+    assert even.persist().chunks == ((3, 2),)
+    assert [one.tolist() for one in da.compute(even, x.sum(), even)] == [[0, 2, 4, 6, 8], 45, [0, 2, 4, 6, 8]]
+
+
+@pytest.mark.slow
+def test_workers_may_return_blocks_of_other_shapes():
+    x = da.arange(10, chunks=5)
+    even = (x + 0).map_blocks(lambda block: block[block % 2 == 0])
+    with coterie.Pool(1) as pool:
+        assert [one.tolist() for one in da.compute(x.sum(), even, engine=pool)] == [45, [0, 2, 4, 6, 8]]
+        with pytest.raises(ValueError, match=r"np\.nan"):
+            even.sum().compute(engine=pool)
+
+
+@pytest.mark.parametrize("compute", [da.compute, da.persist, dask.compute])
+@pytest.mark.parametrize(
+    "step",
+    [
+        lambda y: [y.mean()],
+        lambda y: [y[3:]],
+        lambda y: [y, y + 1],
+        lambda y: [y, y[y > 0]],
+        lambda y: [y.map_blocks(np.copy)],
+        lambda y: [da.arange(2).map_blocks(lambda _: y.sum().compute(), dtype=int)],
+    ],
+)
+def test_a_later_step_refuses_a_block_of_another_shape(step, compute):
+    with pytest.raises(ValueError, match=r"should have the shape \(5,\); chunks=.*np\.nan"):
+        compute(*step(da.arange(10, chunks=5).map_blocks(lambda block: block[block % 2 == 0])))
+
+
+@pytest.mark.parametrize(
+    "program",
+    [
+        lambda x: x.map_blocks(lambda block: block[block > 1]),
+        lambda x: x.map_blocks(lambda block: block[:, : 1 + (block[0, 0] in (0, 9))], dtype=int),
+        lambda x: x.map_blocks(np.transpose, dtype=object),
+        lambda x: x.map_overlap(lambda block: block[:, :1], depth=(0, 1), boundary="reflect"),
+    ],
+)
+def test_blocks_that_cannot_be_joined_are_refused(program):
+    with pytest.raises(ValueError, match="gave an array of shape"):
+        program(da.from_array(GRID, (1, 3))).compute()
 
 
 def test_a_block_may_lack_an_axis_of_length_one():
@@ -221,6 +283,6 @@ def test_dasks_client_refuses_the_same():
             with np.errstate(divide="raise"), pytest.raises(FloatingPointError):
                 compute(1 / x)
             with pytest.raises(ValueError, match="should have the shape"):
-                compute(x.map_blocks(lambda block: block[:1], dtype=float))
+                compute(x.map_blocks(lambda block: block[:1], dtype=float) + 1)
             with pytest.raises(TypeError, match="promised dtype"):
                 compute(x.map_blocks(lambda block: block / 8, dtype=int))

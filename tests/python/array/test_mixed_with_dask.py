@@ -179,6 +179,12 @@ def test_the_scheduler_processes_calls_functions_in_other_processes(way, draw, t
     assert os.getpid() not in callers(tmp_path)
 
 
+def test_results_on_processes_belong_together_if_one_has_undeclared_lengths():
+    x = da.zeros(40, chunks=10).map_blocks(lambda _: np.random.default_rng().random(10), dtype=float)
+    large, everything = da.compute(x.map_blocks(lambda block: block[block > 0.5]), x, scheduler="processes")
+    np.testing.assert_array_equal(large, everything[everything > 0.5])
+
+
 @pytest.mark.slow
 def test_dasks_setting_chooses_processes_unless_memory_is_limited(draw, tmp_path):
     with dask.config.set(scheduler="processes", num_workers=1):

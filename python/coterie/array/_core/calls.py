@@ -6,7 +6,7 @@ import contextvars
 import functools
 import math
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from itertools import chain, pairwise
+from itertools import chain, pairwise, product
 
 import numpy as np
 
@@ -85,6 +85,12 @@ def joined(
             lengths = (parts[at] for parts, at in zip(declared, index, strict=True))
             pairs = zip(lengths, block.shape, strict=True)
             fitting(block, tuple(actual if math.isnan(length) else length for length, actual in pairs), name)
+    chunks: Chunks | int = -1
+    if all(block.ndim == blocks.ndim for block in blocks.flat):
+        edges = (np.moveaxis(blocks, axis, -1)[(0,) * (blocks.ndim - 1)] for axis in range(blocks.ndim))
+        chunks = tuple(tuple(block.shape[axis] for block in edge) for axis, edge in enumerate(edges))
+        for block, shape in zip(blocks.flat, product(*chunks), strict=True):
+            fitting(block, shape, name, "blocks in the same row or column must match")
     # An empty block often has the default dtype, which must not widen the others.
     first = next((one for one in blocks.flat if one.size), blocks.flat[0])
     for index in np.ndindex(blocks.shape):
@@ -92,10 +98,7 @@ def joined(
     elements: NDArray = np.block(blocks.tolist())
     is_fixed = not dtype.hasobject and not is_open(dtype)
     elements = exact(elements, dtype, name) if is_fixed else elements.astype(dtype, copy=False)
-    if any(block.ndim != blocks.ndim for block in blocks.flat):
-        return elements, -1
-    edges = (np.moveaxis(blocks, axis, -1)[(0,) * (blocks.ndim - 1)] for axis in range(blocks.ndim))
-    return elements, tuple(tuple(block.shape[axis] for block in edge) for axis, edge in enumerate(edges))
+    return elements, chunks
 
 
 def wrap(function: OnBlocks, name: str, inputs: Sequence[DType], dtype: DType) -> BlockFunction:

@@ -18,6 +18,7 @@ from coterie.array._core.types import NDArray, Span, ViewAxis
 from coterie.exceptions import InternalError
 
 if TYPE_CHECKING:
+    from coterie.array._core.misfits import Unchecked
     from coterie.array._sources.readers import Reader
 
 #: The index of a block along each axis.
@@ -60,6 +61,8 @@ class BlockFunction:
     reader: Reader | None = None
     #: Whether the blocks come straight from a user's function.
     is_users = False
+    #: The user's function, if its blocks may have any shape when they go straight into a result.
+    unchecked: Unchecked | None = None
     #: The delayed objects among the function's arguments, as `_dask.graphs.Argument`.
     delayed: Sequence[Any] = ()
     #: The default cluster for computing the function's result.

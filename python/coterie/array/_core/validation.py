@@ -127,8 +127,8 @@ declared = exact
 
 # The advice in the error for a block of the wrong shape.
 REMEDY = (
-    "chunks= says how large blocks are when a function changes that, and drop_axis= and new_axis= which axes it "
-    "removes and adds"
+    "chunks= says how large blocks are when a function changes that, with np.nan for a length that varies, and "
+    "drop_axis= and new_axis= which axes it removes and adds"
 )
 
 

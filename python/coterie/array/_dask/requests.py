@@ -12,10 +12,12 @@ from typing import TYPE_CHECKING
 from coterie._distributed import layers
 from coterie._distributed.dask_requests import Needs
 from coterie.array._core import spilling
+from coterie.array._core.base import is_unresolved
+from coterie.array._core.misfits import results_of_functions
 from coterie.array._core.unresolved import steps_of
 from coterie.array._dask import tasks as dask_tasks
 from coterie.array._dask.shared import SharedWork, Survey, functions_of
-from coterie.array._dask.tasks import ArrayLayer, WholeTask
+from coterie.array._dask.tasks import ArrayLayer, ResultsTask, WholeTask
 from coterie.array._runtime import foreign
 
 if TYPE_CHECKING:
@@ -33,9 +35,20 @@ def join(members: Mapping[str, ArrayLayer], needs: Needs) -> Iterator[tuple[list
     }
     for names in _groups(work):
         first = members[names[0]]
-        if len(names) > 1 or first.splits_blocks or any(map(foreign.has_dask_input, first.arrays)):
+        may_misfit = needs.are_results(first.own_keys()) and _comes_from_function(first)
+        if (
+            len(names) > 1
+            or may_misfit
+            or first.splits_blocks
+            or any(map(foreign.has_dask_input, first.arrays))
+        ):
             joint = _JointTasks({name: members[name] for name in names}, needs)
             yield [*names, *joint.inputs_in_request], joint
+
+
+def _comes_from_function(layer: ArrayLayer) -> bool:
+    is_plain = isinstance(layer, dask_tasks.ChunkTasks) and not is_unresolved(list(layer.arrays))
+    return is_plain and bool(results_of_functions(layer.arrays))
 
 
 def _bytes_of(members: Iterable[ArrayLayer]) -> float:
@@ -103,7 +116,10 @@ class _JointTasks(layers.Layer):
         return {key: task for member in self._members.values() for key, task in member.items()}
 
     def _whole(self) -> dict[Hashable, object]:
-        tasks: dict[Hashable, object] = {self.name: (WholeTask(self._arrays),)}
+        are_results = all(self._needs.are_results(one.own_keys()) for one in self._members.values())
+        tasks: dict[Hashable, object] = {
+            self.name: ((ResultsTask if are_results else WholeTask)(self._arrays),)
+        }
         first = 0
         for member in self._members.values():
             tasks |= member.from_wholes(self.name, first)

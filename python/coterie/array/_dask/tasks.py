@@ -35,6 +35,7 @@ from coterie.array._core.expressions import (
     with_replaced,
 )
 from coterie.array._core.masks import parts_of
+from coterie.array._core.misfits import Misfits
 from coterie.array._core.resolver import boxed
 from coterie.array._core.types import NDArray
 from coterie.array._core.unresolved import resolved_inputs
@@ -330,14 +331,29 @@ class WholeTask(_LocalTask):
     """Computes arrays in one request, and returns a `Whole` for each."""
 
     def __call__(self) -> list[Whole]:
+        return self._wholes(None)
+
+    def _wholes(self, misfits: Misfits | None) -> list[Whole]:
         arrays = self._arrays
         is_unknown = any(math.isnan(x.size) and x.npartitions > 1 for x in arrays)
         with running.with_pool(context_of_task(arrays)) as context:
             known = running.resolve_all(context, arrays) if is_unknown else arrays
-            return [
-                (_as_chunk(elements, x), _cuts(x, resolved, np.shape(elements)))
-                for x, resolved, elements in zip(arrays, known, running.run(context, known), strict=True)
-            ]
+            results = running.run(context, known, misfits)
+        wholes = []
+        for x, resolved, elements in zip(arrays, known, results, strict=True):
+            chunks = None if misfits is None else misfits.chunks.get(id(elements))
+            cuts = (
+                _cuts(x, resolved, np.shape(elements)) if chunks is None else list(map(chunking.cuts, chunks))
+            )
+            wholes.append((_as_chunk(elements, x), cuts))
+        return wholes
+
+
+class ResultsTask(WholeTask):
+    """A `WholeTask` for the results of a request, whose blocks may have any shape."""
+
+    def __call__(self) -> list[Whole]:
+        return self._wholes(Misfits())
 
 
 def _cuts(x: Array, resolved: Array, shape: tuple[int, ...]) -> list[list[int]]:

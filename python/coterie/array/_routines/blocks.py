@@ -26,11 +26,12 @@ from coterie.array._core.calls import node
 from coterie.array._core.default_engines import DefaultEngine
 from coterie.array._core.expressions import Block, BlockFunction, BlockSpan, Opaque, Region
 from coterie.array._core.masks import MASKED, has_mask, is_masked, with_mask
+from coterie.array._core.misfits import MisfitError, Unchecked
 from coterie.array._core.selection import selection_of
 from coterie.array._core.threads import inside
 from coterie.array._core.types import ArrayLike, Chunks, DType, DTypeLike, NDArray, Shape
 from coterie.array._core.unresolved import AwaitsBlocks, promise
-from coterie.array._core.validation import exact, fitting, is_from, takes
+from coterie.array._core.validation import ShapeError, exact, fitting, is_from, takes
 from coterie.array._routines import elementwise, shapes
 from coterie.array._routines.arguments import axis_of, of_block, template_of
 from coterie.array._routines.masking import data_of, make, mask_of
@@ -326,6 +327,7 @@ def call_blocks(
     adapted.default_engine = home
     adapted.delayed = delayed
     adapted.is_users = is_users
+    adapted.unchecked = Unchecked(call, dtypes) if is_users else None
     inputs = list(zip(nodes, spans, strict=True))
     expression = ArrayNode.call(
         adapted, name, inputs, [cut[-1] for cut in cuts], dtype.str, cuts, elastic=False, borrows=is_traced
@@ -338,7 +340,11 @@ def _with_checks(call: _Function, name: str, inputs: list[DType], dtype: DType) 
 
     def checked(block: Block, region: Region, blocks: list[NDArray]) -> NDArray:
         shape = tuple(end - start for start, end in region)
-        return exact(fitting(call(block, blocks), shape, name), dtype, name)
+        result = call(block, blocks)
+        try:
+            return exact(fitting(result, shape, name), dtype, name)
+        except ShapeError as error:
+            raise MisfitError(error, call, result) from None
 
     return Opaque(calls.wrap(checked, name, inputs, dtype).call)
 
@@ -504,7 +510,8 @@ def map_blocks(
         find out. Another type is converted. Floats may be rounded; other changes of values raise TypeError,
         as do booleans under an integer dtype.
     chunks : tuple, optional
-        The lengths of the returned blocks, if they differ from those that the function receives.
+        The lengths of the returned blocks, if they differ from those that the function receives; ``np.nan`` for one
+        that varies.
     drop_axis, new_axis : int or sequence of int, optional
         Axes that the returned blocks lack, and axes that they have in addition. Without `chunks`, the function is
         called at once to find the lengths of new axes: with the first chunk if `dtype` or `meta` is given, and
@@ -523,7 +530,9 @@ def map_blocks(
     warnings about undefined values. It is not fused if it asks for a value, as ``float(block.max())`` does, modifies
     an array in place, or reads an outside list, array or counter.
 
-    A block of another shape than was declared raises `ValueError`. An undeclared mask raises `TypeError`.
+    Blocks of another shape than was declared are joined if you compute or persist the result itself. A later step
+    raises `ValueError` for them, and so do blocks with masks or Python objects. A cluster calls the function again
+    after it has met such a block. An undeclared mask raises `TypeError`.
 
     If `dtype` is a string without a width, or a date or time span without a unit, the elements decide. All chunks are
     then kept in memory, and the dtype is complete only after `persist` or `compute_chunk_sizes`. Functions on masked

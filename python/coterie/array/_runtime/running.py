@@ -33,14 +33,16 @@ from coterie.array._core.base import (
 )
 from coterie.array._core.calls import node
 from coterie.array._core.context import ComputeContext, Progress, active_context, local_context
-from coterie.array._core.expressions import functions_in, operations_of
+from coterie.array._core.expressions import flattened, functions_in, inputs_of, operations_of, with_replaced
 from coterie.array._core.masks import Masked, parts_of
 from coterie.array._core.memory import from_numpy
+from coterie.array._core.misfits import Misfits, Unchecked, results_of_functions
 from coterie.array._core.nested import nested_in
 from coterie.array._core.resolver import Resolver, Unresolved
 from coterie.array._core.threads import inside, refuse_in_trace, this_thread
 from coterie.array._core.types import NDArray
 from coterie.array._core.unresolved import AwaitsBlocks, promise, resolved_inputs
+from coterie.array._core.validation import ShapeError
 from coterie.array._core.windows import with_window_blocks
 from coterie.array._runtime import containers, foreign
 from coterie.array._sources.selected_reads import narrow_reads
@@ -181,7 +183,7 @@ def compute(
 
     if not traverse or all(isinstance(one, Array) for one in args):
         with request(args, **options) as context:
-            return run(context, args)
+            return run(context, args, None if context.is_step else Misfits())
     if arrays_in(args):
         args = containers.admit_dask_arrays(args)
     arrays = containers.all_arrays_in(args)
@@ -189,7 +191,7 @@ def compute(
 
         def computed(arrays: Sequence[object]) -> tuple[object, ...]:
             with _started(context, arrays, options) as own:
-                return run(own, arrays)
+                return run(own, arrays, None if own.is_step else Misfits())
 
         results = containers.replace_all_arrays(computed, args)
         return containers.compute_others(replace(context_for([], **options), shared=context.shared), results)
@@ -387,15 +389,15 @@ def _activated(context: ComputeContext) -> Iterator[None]:
 # ── Runs ─────────────────────────────────────────────────────────────────────────────────────────────────────────────
 
 
-def run(context: ComputeContext, args: Sequence[object]) -> tuple[Any, ...]:
-    """Replace the arrays among the arguments by their elements."""
+def run(context: ComputeContext, args: Sequence[object], misfits: Misfits | None = None) -> tuple[Any, ...]:
+    """Replace the arrays among the arguments by their elements. Pass `misfits` if nothing relies on their shapes."""
     # Compute elements and masks together, because a mask is usually derived from the elements.
     arrays = _without_masks([one for one in args if isinstance(one, Array)])
     with _activated(context):
         # Resolve the arrays first, because the engine has to know all shapes before it plans the computation.
         resolver = _resolver_for(context, arrays)
         resolved = arrays if resolver is None else resolver.results(arrays)
-        blocks = iter(_run_expressions(context, [one for one in resolved if isinstance(one, Array)]))
+        blocks = iter(_run_expressions(context, [one for one in resolved if isinstance(one, Array)], misfits))
     elements = (next(blocks) if isinstance(x, Array) else x for x in resolved)
     # Return a 0-dimensional result as a scalar, as NumPy's reductions do.
     values = (one if one.ndim else one[()] for one in elements)
@@ -408,7 +410,7 @@ def run(context: ComputeContext, args: Sequence[object]) -> tuple[Any, ...]:
     return tuple(map(result, args))
 
 
-def _run_expressions(context: ComputeContext, arrays: list[Array]) -> list[NDArray]:
+def _run_expressions(context: ComputeContext, arrays: list[Array], misfits: Misfits | None) -> list[NDArray]:
     """Compute resolved arrays in one run."""
     if len(arrays) == 1 and context.engine is None and (standalone := state_of(arrays[0]).standalone):
         expression, is_brief = standalone
@@ -416,13 +418,51 @@ def _run_expressions(context: ComputeContext, arrays: list[Array]) -> list[NDArr
         context = replace(context, threads=0) if is_brief else context
     nodes = prepare(arrays, context.engine, context.limit)
     dtypes = [one.dtype for one in arrays]
+    functions = {} if misfits is None else results_of_functions(arrays)
+    misfits = misfits or Misfits()
     if context.engine is not None:
-        from coterie.array._distributed import running as cluster  # only clusters need it
-
-        blocks = cluster.compute(nodes, context.engine, context.cluster_progress)
+        blocks = _run_there(context, context.engine, nodes, functions, misfits)
     else:
-        blocks = _run_here(context, nodes)
-    return list(map(calls.as_numpy, blocks, dtypes))
+        blocks = _run_here(context, misfits.catching(nodes, functions) if functions else nodes)
+    return [misfits.joined(at, elements) for at, elements in enumerate(map(calls.as_numpy, blocks, dtypes))]
+
+
+def _run_there(
+    context: ComputeContext,
+    engine: Engine,
+    nodes: list[ArrayNode],
+    functions: dict[int, Unchecked],
+    misfits: Misfits,
+) -> Sequence[ArrayBlock | NDArray]:
+    from coterie.array._distributed import running as cluster  # only clusters need it
+
+    try:
+        return cluster.compute(nodes, engine, context.cluster_progress)
+    except ShapeError:
+        if not functions:
+            raise
+    # The planned tasks rely on the declared shapes, so fetch the functions' blocks one by one.
+    operations, results = flattened(nodes)
+    last: dict[int, Any] = {at: operations[results[at]] for at in functions}
+    # Their inputs and the other results may come from one function, so compute them together first.
+    slots = [
+        slot
+        for at, result in enumerate(results)
+        for slot in (inputs_of(last[at]) if at in last else [result])
+    ]
+    sources = cluster.persist(with_replaced(operations, slots, {}), engine, context.cluster_progress)
+    kept = dict(zip(slots, sources, strict=True))
+    for at, call in last.items():
+        function = functions[at]
+        inputs = [(kept[slot], spans) for slot, spans in call.inputs]
+        counts = [len(cuts) - 1 for cuts in call.cuts]
+        misfits.collect(
+            at, call, cluster.each_block(function.call, call.name, inputs, function.dtypes, counts, engine)
+        )
+    return [
+        np.zeros(last[at].shape, last[at].dtype) if at in last else cluster.compute([kept[result]], engine)[0]
+        for at, result in enumerate(results)
+    ]
 
 
 def prepare(arrays: list[Array], engine: Engine | None, limit: int | None = None) -> list[ArrayNode]:
@@ -553,11 +593,12 @@ def load(arrays: list[Array], reason: str, **settings: Any) -> list[Array]:
 
 
 def _in_memory(context: ComputeContext, arrays: list[Array]) -> list[Array]:
+    misfits = Misfits()
     return [
-        from_numpy(
-            np.asanyarray(elements), array.chunks if getattr(elements, "shape", ()) == array.shape else -1
+        from_numpy(np.asanyarray(elements), misfits.chunks_of(elements, array.chunks))
+        for array, elements in zip(
+            arrays, run(context, arrays, None if context.is_step else misfits), strict=True
         )
-        for array, elements in zip(arrays, run(context, arrays), strict=True)
     ]
 
 
