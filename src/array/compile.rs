@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::{mem, slice};
 
 use super::boxes::{BoxIndex, Cuts, Region, box_count, region, whole};
-use super::dots::{Summed, TERM};
+use super::dots::{LONGEST_IN_ORDER, Summed, TERM};
 use super::dtype::DType;
 use super::expression::{Expression, FinishedResults, Op, memory_of};
 use super::fold::Fold;
@@ -246,8 +246,9 @@ impl<'a> Compiler<'a> {
     }
 
     fn dots(&mut self, summed: Summed, term: &Expression, axes: &[Axis]) -> Compiled<usize> {
-        let vector = self.repeated_row(&term.inputs[1], axes);
-        let inputs = self.values(&term.inputs[..2 - usize::from(vector.is_some())], axes)?;
+        // A square has a single input, which serves as both factors.
+        let vector = term.inputs.get(1).and_then(|factor| self.repeated_row(factor, axes));
+        let inputs = self.values(&term.inputs[..term.inputs.len() - usize::from(vector.is_some())], axes)?;
         let value = self.numbered(DType::F64.size());
         self.program.steps.push(Step::Dots { summed, inputs, vector, value });
         Ok(value)
@@ -273,8 +274,14 @@ impl<'a> Compiler<'a> {
         assert!(node.shape == self.shape && axes == identity(axes.len()), "rows are read through a view");
         let input = &node.inputs[0];
         let mut compiler = Compiler::new(&input.shape, self.done, self.arrays);
-        let is_dot = fold == Fold::Sum && input.is_pending_term(self.done);
-        let summed = is_dot.then_some((0, Summed::Rows)).into_iter().collect();
+        let is_term = input.is_pending_term(self.done);
+        let is_short_product = matches!(&input.op, Op::Map(name, _) if matches!(&**name, "multiply" | "square"))
+            && input.dtype == DType::F64
+            && input.shape[axes.len()] <= LONGEST_IN_ORDER
+            && memory_of(input, self.done).is_none();
+        let is_dot = fold == Fold::Sum && (is_term || is_short_product);
+        let along = if is_term { Summed::Rows } else { Summed::RowsInOrder };
+        let summed = is_dot.then_some((0, along)).into_iter().collect();
         let mut program = compiler.summing_program(
             whole(&input.shape),
             &node.inputs,

@@ -7,13 +7,15 @@ use std::hint::black_box;
 use std::ops::{Mul, Range};
 
 use super::extremes::Float;
-use super::kernel::{CACHE_LINE, Kernel, LoopCall, Operand, prefetch_line};
+use super::kernel::{CACHE_LINE, Kernel, LoopCall, Operand, prefetch, prefetch_line};
 use super::lanes::group_starts;
 
 /// The name of a multiplication whose sums may use these loops, which add in another order than other sums do.
 pub(super) const TERM: &str = "term";
 /// A row of this length keeps the CPU busy by itself.
 const LONG_ROW: usize = 256;
+/// The longest rows whose products are added in order. For longer ones, it is faster to store and transpose them.
+pub(super) const LONGEST_IN_ORDER: usize = 16;
 /// The distance in bytes at which rows are prefetched.
 const AHEAD: usize = 4096;
 
@@ -22,6 +24,8 @@ const AHEAD: usize = 4096;
 pub(super) enum Summed {
     /// The last axis, which leaves a sum for each row.
     Rows,
+    /// Like `Rows`, for short rows of doubles. The sums have the same bits as those of the stored products.
+    RowsInOrder,
     /// The axis before it, which leaves a sum for each column.
     Columns,
 }
@@ -37,7 +41,7 @@ impl Summed {
     }
 
     pub(super) fn axis(self, ndim: usize) -> usize {
-        ndim - if self == Self::Rows { 1 } else { 2 }
+        ndim - if self == Self::Columns { 2 } else { 1 }
     }
 }
 
@@ -90,6 +94,8 @@ unsafe fn sums_of<T: Float + Mul<Output = T>>(factors: Factors<'_>, call: LoopCa
             Summed::Rows if length >= LONG_ROW => table.sum_rows::<1, 32>(sums),
             Summed::Rows if sums.len() >= 4 => table.sum_rows::<4, 8>(sums),
             Summed::Rows => table.sum_rows::<1, 8>(sums),
+            Summed::RowsInOrder if sums.len() >= 4 => table.sum_rows_in_order::<4>(sums),
+            Summed::RowsInOrder => table.sum_rows_in_order::<1>(sums),
             Summed::Columns => {
                 for (at, sums) in sums.chunks_exact_mut(length).enumerate() {
                     let table = table.from(at * terms);
@@ -166,6 +172,21 @@ impl<T: Float + Mul<Output = T>> Rows<T> {
                 sums[start..][..ROWS].iter_mut().zip(black_box(&narrow)).zip(last)
             {
                 *sum = ((*a + *c) + (*b + *d) + rest).into();
+            }
+        }
+    }
+
+    /// Sums `ROWS` rows side by side, each from left to right.
+    #[inline(always)]
+    unsafe fn sum_rows_in_order<const ROWS: usize>(self, sums: &mut [f64]) {
+        for start in group_starts(sums.len(), ROWS) {
+            let rows = self.from(start);
+            prefetch(rows.starts[0].cast::<u8>().wrapping_add(AHEAD), ROWS * self.length * size_of::<T>());
+            let mut totals = [[T::from(-0.0)]; ROWS];
+            // SAFETY: as the caller promises.
+            unsafe { rows.add_columns(&mut totals, 0..self.length) }
+            for (sum, [total]) in sums[start..][..ROWS].iter_mut().zip(totals) {
+                *sum = total.into();
             }
         }
     }

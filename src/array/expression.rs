@@ -267,6 +267,10 @@ impl ExpressionNode {
         if input.dtype == dtype {
             return Some(Arc::clone(input));
         }
+        // Single precision holds every integer that is finite in half precision, so nothing is rounded twice.
+        if dtype == cast::HALF && input.dtype.kind() != 'f' {
+            return Self::cast(&Self::cast(input, DType::F32)?, dtype);
+        }
         let kernel = ElementLoop::Own(cast::find(input.dtype, dtype)?);
         Some(Self::apply("cast", kernel, dtype, slice::from_ref(input), &input.shape))
     }

@@ -332,7 +332,13 @@ impl<'a> TileProgram<'a> {
             let length = if program.summed.is_empty() { tile.lengths[outer.lengths.len()] } else { 1 };
             let table = Table { start: self.result(0, rows * length), size, rows, length };
             // SAFETY: the tiles have whole rows in C order, and `to` has a word for each.
-            unsafe { table.write_results(loops, to) };
+            unsafe {
+                if program.summed.is_empty() {
+                    table.write_results(loops, to);
+                } else {
+                    to.copy_from_nonoverlapping(table.start, rows * 8);
+                }
+            }
             to = to.wrapping_add(rows * 8);
             Ok(())
         });

@@ -124,6 +124,13 @@ compiled_thrice!(
 );
 
 compiled_thrice!(
+    /// Like `checking`, with the fast implementation divided into two loops. `Finish` gets the argument and the result of
+    /// `Begin`. A CPU overlaps more elements if the chain of dependent instructions for each one is short.
+    staged, staged_loop, <T>,
+    (Fits: Fn(T) -> bool, Begin: Fn(T) -> T, Finish: Fn(T, T) -> T, General: Fn(T) -> T, System: Fn(T) -> T)
+);
+
+compiled_thrice!(
     /// Like `checking`, for a function that leaves its rare other arguments to `System`.
     fitting, fitting_loop, <A, B>, (Fits: Fn(A) -> bool, Fast: Fn(A) -> B, System: Fn(A) -> B)
 );
@@ -240,6 +247,39 @@ unsafe fn checking_loop<A: Copy, B: Copy>(
             unary_loop(call, fast);
         } else {
             unary_loop(call, general);
+        }
+    }
+}
+
+#[inline(always)]
+unsafe fn staged_loop<T: Copy>(
+    call: LoopCall<'_>,
+    fits: impl Fn(T) -> bool,
+    begin: impl Fn(T) -> T,
+    finish: impl Fn(T, T) -> T,
+    general: impl Fn(T) -> T,
+    system: impl Fn(T) -> T,
+) {
+    // SAFETY: as the caller promises.
+    unsafe {
+        let input = call.elements::<T>(0);
+        if !call.is_modern {
+            return unary_loop(call, system);
+        }
+        // Unfit arguments seldom come alone, so a few tell whether the fast loops are worth a try.
+        let mut unfit = input.iter().take(8).fold(0, |any, x| any | u64::from(!fits(*x)));
+        if unfit == 0 {
+            for (output, x) in call.output::<T>(0).iter_mut().zip(input) {
+                *output = begin(*x);
+                // A flag as wide as the elements needs no packing in a vector.
+                unfit |= u64::from(!fits(*x));
+            }
+        }
+        if unfit != 0 {
+            return unary_loop(call, general);
+        }
+        for (output, x) in call.output::<T>(0).iter_mut().zip(input) {
+            *output = finish(*x, *output);
         }
     }
 }
@@ -401,6 +441,8 @@ pub fn find(name: &str, operand: DType) -> Option<(Kernel, DType)> {
         ("complex_imag", DType::Opaque(8)) => return Some((unary(|z: Complex<f32>| z.1), F32)),
         ("complex_real", DType::Opaque(16)) => return Some((unary(|z: Complex<f64>| z.0), F64)),
         ("complex_imag", DType::Opaque(16)) => return Some((unary(|z: Complex<f64>| z.1), F64)),
+        ("complex", F32) => return Some((binary(Complex::<f32>), DType::Opaque(8))),
+        ("complex", F64) => return Some((binary(Complex::<f64>), DType::Opaque(16))),
         _ => {}
     }
     if let Some(kernel) = function(name, operand) {
@@ -433,6 +475,16 @@ fn function(name: &str, operand: DType) -> Option<Kernel> {
             retrying($(#[inline(always)] |$x: $T, $y: $T| $body,)+ <$T>::is_nan)
         };
     }
+    macro_rules! in_stages {
+        (|$x:ident, $begun:ident| $fits:expr, $begin:expr, $finish:expr, $($other:expr),+) => {
+            staged(
+                #[inline(always)] |$x: f64| $fits,
+                #[inline(always)] |$x: f64| $begin,
+                #[inline(always)] |$x: f64, $begun: f64| $finish,
+                $(#[inline(always)] |$x: f64| $other),+
+            )
+        };
+    }
     macro_rules! system_sine {
         ($T:ty, $name:ident) => {
             |x: $T| if HAS_ACCURATE_SINE { x.$name() } else { Libm::<$T>::$name(x) }
@@ -441,17 +493,9 @@ fn function(name: &str, operand: DType) -> Option<Kernel> {
     macro_rules! of_both_types {
         ($T:ty, $math:ident) => {
             match name {
-                "exp" => inlined!(
-                    checking,
-                    |x: $T| $math::fits_exp(x),
-                    $math::exp(x),
-                    $math::exp_of_any(x),
-                    x.exp()
-                ),
                 "log" => {
                     inlined!(checking, |x: $T| $math::fits_ln(x), $math::ln(x), $math::ln_of_any(x), x.ln())
                 }
-                "log1p" => of_all!(|x: $T| $math::ln_1p(x), x.ln_1p()),
                 "tanh" => of_all!(|x: $T| $math::tanh(x), x.tanh()),
                 "logaddexp" => of_two!(|x, y: $T| $math::ln_add_exp(x, y), {
                     // NumPy's formula, which gives NumPy's rounding errors.
@@ -482,6 +526,24 @@ fn function(name: &str, operand: DType) -> Option<Kernel> {
         ("cos", F64) => {
             inlined!(fitting, |x: f64| math::fits_sin_cos(x), math::sin_cos(x).1, system_sine!(f64, cos)(x))
         }
+        ("exp", F32) => {
+            inlined!(checking, |x: f32| single::fits_exp(x), single::exp(x), single::exp_of_any(x), x.exp())
+        }
+        ("exp", F64) => in_stages!(
+            |x, r| math::fits_exp(x),
+            math::begin_exp(x),
+            math::finish_exp(x, r),
+            math::exp_of_any(x),
+            x.exp()
+        ),
+        ("log1p", F32) => of_all!(|x: f32| single::ln_1p(x), x.ln_1p()),
+        ("log1p", F64) => in_stages!(
+            |x, s| math::fits_ln_1p(x),
+            math::begin_ln(1.0 + x),
+            math::finish_ln_1p(x, s),
+            math::ln_1p(x),
+            x.ln_1p()
+        ),
         ("log10", F32) => of_all!(|x: f32| single::log10(x), x.log10()),
         ("hypot", F32) => binary(single::hypot),
         ("hypot", F64) => {

@@ -11,6 +11,8 @@ use std::f64::consts::{FRAC_2_PI, FRAC_PI_2, LOG2_E};
 
 /// If this constant is added to a small `x`, the lowest bits of the sum hold `x` rounded to the nearest integer.
 const ROUND: f64 = 6_755_399_441_055_744.0; // 1.5 · 2^52
+/// Like [`ROUND`], but the lowest bits become the exponent field of that power of two.
+const BIASED: f64 = ROUND + 1023.0;
 /// What `FRAC_PI_2` lacks.
 const FRAC_PI_2_LOW: f64 = 6.123_233_995_736_766e-17;
 
@@ -77,33 +79,48 @@ fn split_exp(x: f64) -> (f64, f64) {
 /// Returns `(r, s, n)`, such that e to the power of x is (1 + r + r² · s) · 2ⁿ.
 #[inline(always)]
 fn exp_terms(x: f64) -> (f64, f64, f64) {
-    let n = x.mul_add(LOG2_E, ROUND) - ROUND;
-    // ln 2 is split into two parts, so that the remainder keeps its precision for a large n.
-    let r = n.mul_add(-1.908_214_929_270_587_7e-10, n.mul_add(-0.693_147_180_369_123_8, x));
-    // Evaluate the Taylor series by Estrin's scheme.
-    let factorials = |high: f64, low: f64| r.mul_add(1.0 / high, 1.0 / low);
+    let r = begin_exp(x);
+    (r, exp_series(r), x.mul_add(LOG2_E, BIASED) - BIASED)
+}
+
+/// Returns (eʳ - 1 - r) / r², for r up to ln(2) / 2. The polynomial interpolates at Chebyshev nodes.
+#[inline(always)]
+fn exp_series(r: f64) -> f64 {
     let s = r * r;
     let q = s * s;
-    let first = s.mul_add(factorials(120.0, 24.0), factorials(6.0, 2.0));
-    let second = s.mul_add(factorials(362_880.0, 40_320.0), factorials(5_040.0, 720.0));
-    let third = s.mul_add(factorials(6_227_020_800.0, 479_001_600.0), factorials(39_916_800.0, 3_628_800.0));
-    (r, q.mul_add(q.mul_add(third, second), first), n)
+    let first = s.mul_add(
+        r.mul_add(8.333_333_333_330_062e-3, 4.166_666_666_662_413e-2),
+        r.mul_add(0.166_666_666_666_666_69, 0.500_000_000_000_000_1),
+    );
+    let second = s.mul_add(
+        r.mul_add(2.755_726_845_999_706_4e-6, 2.480_152_129_595_437_6e-5),
+        r.mul_add(1.984_126_986_305_361_8e-4, 1.388_888_891_721_371_7e-3),
+    );
+    q.mul_add(q.mul_add(r.mul_add(2.510_038_549_551_032e-8, 2.762_008_844_540_974_6e-7), second), first)
 }
 
-/// Whether [`exp`] supports an argument: the result is not subnormal, and not close to overflowing.
+/// Whether [`finish_exp`] supports an argument: the result is not subnormal, and not close to overflowing.
 #[inline(always)]
+#[expect(clippy::neg_cmp_op_on_partial_ord, reason = "nan fits, and this is a single comparison")]
 pub(super) fn fits_exp(x: f64) -> bool {
-    x.abs() <= 708.0
+    !(x.abs() > 708.0)
 }
 
-/// Returns e to the power of x.
+/// Returns what is left of x after subtracting the nearest multiple of ln 2.
 #[inline(always)]
-pub(super) fn exp(x: f64) -> f64 {
-    let (mantissa, n) = split_exp(x);
-    mantissa * power_of_two(n)
+pub(super) fn begin_exp(x: f64) -> f64 {
+    let n = x.mul_add(LOG2_E, BIASED) - BIASED;
+    // ln 2 is split into two parts, so that the remainder keeps its precision for a large n.
+    n.mul_add(-1.908_214_929_270_587_7e-10, n.mul_add(-0.693_147_180_369_123_8, x))
 }
 
-/// Like [`exp`], for every x.
+/// Returns e to the power of x. `r` is the result of [`begin_exp`].
+#[inline(always)]
+pub(super) fn finish_exp(x: f64, r: f64) -> f64 {
+    ((r * r).mul_add(exp_series(r), r) + 1.0) * f64::from_bits(x.mul_add(LOG2_E, BIASED).to_bits() << 52)
+}
+
+/// Returns e to the power of x, for every x.
 #[inline(always)]
 pub(super) fn exp_of_any(x: f64) -> f64 {
     // Beyond these bounds the result is infinite or 0 anyway. nan fails both comparisons, and passes through.
@@ -157,10 +174,23 @@ pub(super) fn ln_of_any(x: f64) -> f64 {
 /// Returns ln(1 + x), for every x.
 #[inline(always)]
 pub(super) fn ln_1p(x: f64) -> f64 {
+    with_special_logarithms(1.0 + x, finish_ln_1p(x, begin_ln(1.0 + x)))
+}
+
+/// Whether [`finish_ln_1p`] supports an argument.
+#[inline(always)]
+#[expect(clippy::neg_cmp_op_on_partial_ord, reason = "nan fits")]
+pub(super) fn fits_ln_1p(x: f64) -> bool {
+    !(x <= -1.0) & (x != f64::INFINITY)
+}
+
+/// Returns ln(1 + x). `s` is the result of [`begin_ln`] for 1 + x.
+#[inline(always)]
+pub(super) fn finish_ln_1p(x: f64, s: f64) -> f64 {
     let sum = 1.0 + x;
     // What the sum has rounded away, times the derivative of the logarithm, corrects the result.
     let lost = x - (sum - 1.0);
-    with_special_logarithms(sum, scaled_ln(sum, -0.0, lost / sum).copysign(x))
+    finish_ln(sum, s, -0.0, lost / sum).copysign(x)
 }
 
 /// Returns ln(eˣ + eʸ), or nan if the result could be inaccurate.
@@ -198,19 +228,35 @@ fn with_special_logarithms(x: f64, logarithm: f64) -> f64 {
 /// Returns `ln(x · 2^exponent) + correction`. An argument of -0 costs nothing, because adding it changes no number.
 #[inline(always)]
 fn scaled_ln(x: f64, exponent: f64, correction: f64) -> f64 {
+    finish_ln(x, begin_ln(x), exponent, correction)
+}
+
+/// Returns `(k, f)`, such that x is 2ᵏ (1 + f), with 1 + f between √½ and √2.
+#[inline(always)]
+fn split_ln(x: f64) -> (f64, f64) {
     const ROOT: u64 = 0x3fe6_a09e_0000_0000; // √½
     const ONE: u64 = 0x3ff0_0000_0000_0000;
     const FRACTION: u64 = (1 << 52) - 1;
-    // The addition carries into the exponent if the mantissa is at least √2. So x becomes 2ᵏ (1 + f), with 1 + f
-    // between √½ and √2.
+    // The addition carries into the exponent if the mantissa is at least √2.
     let bits = x.to_bits().wrapping_add(ONE - ROOT);
     // Convert the exponent to a float by manipulating its bits, because no vector instruction does this conversion
     // before AVX-512.
-    let k =
-        f64::from_bits((bits >> 52) | 0x4330_0000_0000_0000) - (4_503_599_627_370_496.0 + 1023.0) + exponent;
-    let f = f64::from_bits((bits & FRACTION) + ROOT) - 1.0;
-    // ln(1 + f) = ln(1 + s) - ln(1 - s), whose series has only odd powers of s.
-    let s = f / (2.0 + f);
+    let k = f64::from_bits((bits >> 52) | 0x4330_0000_0000_0000) - (4_503_599_627_370_496.0 + 1023.0);
+    (k, f64::from_bits((bits & FRACTION) + ROOT) - 1.0)
+}
+
+/// Returns the s for which ln(1 + f) = ln(1 + s) - ln(1 - s). That series has only odd powers of s.
+#[inline(always)]
+pub(super) fn begin_ln(x: f64) -> f64 {
+    let (_, f) = split_ln(x);
+    f / (2.0 + f)
+}
+
+/// Like [`scaled_ln`]. `s` is the result of [`begin_ln`].
+#[inline(always)]
+fn finish_ln(x: f64, s: f64, exponent: f64, correction: f64) -> f64 {
+    let (k, f) = split_ln(x);
+    let k = k + exponent;
     let z = s * s;
     let w = z * z;
     let even =

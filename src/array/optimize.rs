@@ -75,7 +75,7 @@ impl Program {
                     matches!(operation, RowOperation::Reduce(_))
                 }
                 Step::Dots { summed, inputs, value, .. } => {
-                    for input in inputs.iter_mut().take(if *summed == Summed::Rows { 2 } else { 1 }) {
+                    for input in inputs.iter_mut().take(if *summed == Summed::Columns { 1 } else { 2 }) {
                         *input = self.with_whole_rows(*input, &mut repeated);
                     }
                     // A sink takes the sums as they are.

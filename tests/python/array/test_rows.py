@@ -167,3 +167,14 @@ def test_a_stack_along_the_rows_is_reduced_part_by_part(count):
     lazy = da.nanmean(stack, axis=-1)
     assert "reduced rows" not in lazy.explain()
     np.testing.assert_allclose(lazy.compute(), images.mean(axis=0), atol=1e-6)
+
+
+@pytest.mark.parametrize("length", [5, 8, 16, 17])
+def test_sums_of_short_products_have_the_bits_of_the_stored_products(length):
+    a, b = np.random.default_rng(0).standard_normal((2, 65_539, length))
+    a[0], b[0], a[1, 2], b[2, 3] = -0.0, 1, np.nan, np.inf
+    x, y = da.from_array(a), da.from_array(b)
+    for terms in x * y, (x - y) ** 2, x * b[3], b[3] * x, x * y[:, :1], 3 * x, x[::-1, ::-1] * y:
+        fused = -terms.sum(axis=1)
+        assert "reduced rows" in fused.explain()
+        assert np.array_equal(fused.compute().view("u8"), (-terms.persist().sum(axis=1).compute()).view("u8"))

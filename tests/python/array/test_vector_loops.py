@@ -1,5 +1,6 @@
 """Elementwise functions run inside the fused loop, with NumPy's results or within two units in the last place."""
 
+import itertools
 import os
 import pickle
 import platform
@@ -70,6 +71,44 @@ def test_functions_are_within_two_units_and_keep_special_values(name, dtype):
         is_right |= actual == function(x)
     is_right &= np.signbit(actual) == np.signbit(rounded)
     assert x[~np.where(np.isnan(exact), np.isnan(actual), is_right)].tolist() == []
+
+
+@pytest.mark.parametrize("name", ["exp", "log1p"])
+@np.errstate(all="ignore")
+def test_a_special_value_does_not_change_the_results_of_its_neighbors(name):
+    function = getattr(np, name)
+    x = np.concatenate([np.geomspace(1e-20, 708, 500), -np.geomspace(1e-20, 1 - 1e-16, 500)])
+    usual = function(da.asarray(x)).compute()
+    for at, special in itertools.product([0, 999], [*SPECIAL, -1, 709.5, -720]):
+        mixed = function(da.asarray(np.where(np.arange(1000) == at, special, x))).compute()
+        np.testing.assert_allclose(mixed[at], function(special), rtol=1e-9)
+        np.testing.assert_array_equal(np.delete(mixed, at), np.delete(usual, at))
+
+
+@pytest.mark.parametrize("dtype", ["f4", "f8"])
+@np.errstate(all="ignore")
+def test_half_precision_is_converted_as_by_numpy(dtype):
+    halves = np.arange(1 << 16, dtype="u2").view("f2")
+    exact = halves.astype(dtype)
+    ties = np.append((exact[:-1] + exact[1:]) / 2, np.array(65520, dtype))
+    any_bits = np.frombuffer(np.random.default_rng(0).bytes(40_000), dtype)
+    wide = np.concatenate([exact, ties, np.nextafter(ties, 0), np.nextafter(ties, np.inf), any_bits])
+    integers = np.arange(-70_000, 70_000)
+    for x, target in (halves, dtype), (wide, "f2"), (integers, "f2"), (integers > 0, "f2"):
+        lazy = da.asarray(x).astype(target)
+        assert lazy.explain().startswith("1. reads memory of")
+        actual, expected = lazy.compute(), x.astype(target)
+        np.testing.assert_array_equal(actual, expected, strict=True)
+        np.testing.assert_array_equal(np.signbit(actual), np.signbit(expected))
+
+
+@pytest.mark.parametrize("dtype", ["i8", "f4", "f8"])
+def test_an_overflow_of_half_precision_raises_on_request(dtype):
+    x = da.asarray(np.array([3, 70_000], dtype))
+    with np.errstate(over="raise"):
+        assert (x[:1].astype("f2").astype("f8") * 2).compute() == 6
+        with pytest.raises(FloatingPointError, match="overflow"):
+            x.astype("f2").compute()
 
 
 def pairs(dtype):

@@ -96,9 +96,12 @@ def _by_numpy(operation: Map, inputs: list[ArrayNode], settings: _Settings) -> A
         if name.startswith(prefix):
             name = name.removeprefix(prefix)
             dtypes = [np.dtype(f"{kind}{one.itemsize}") for one in dtypes]
+    dtype = operation.dtype
+    if name == "cast":
+        dtypes[0], target = (np.dtype("f2" if one == "|V2" else one) for one in (inputs[0].kind, dtype))
+        dtype = target.str
     if dtypes[0].kind not in "fc" and name not in _DIVISIONS:
         return None
-    dtype = operation.dtype
     function: Any = (lambda block: block.astype(dtype)) if name == "cast" else vars(np).get(name)
     if name != "cast" and not isinstance(function, np.ufunc):
         return None
