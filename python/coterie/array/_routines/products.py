@@ -45,6 +45,8 @@ _SHORTEST_BLAS_ROW = 64
 _LARGEST_GRAM = 128 * 128
 # BLAS reads this much memory so quickly that Ctrl-C can wait for it.
 _BRIEF_BYTES = 512 << 20
+# Likewise for a product with this many multiplications, even if it consists of tiny matrices.
+_BRIEF_TERMS = 1 << 25
 # A sum of more terms than this loses digits if it is added up in `float32`.
 _FEW_TERMS = 256
 
@@ -157,6 +159,12 @@ def _is_large_gemv(
     return axes[contiguous] not in output or matrix.shape[contiguous] >= _SHORTEST_BLAS_ROW
 
 
+def _is_brief(arrays: list[Array], letters: Sequence[Sequence[object]]) -> bool:
+    """Whether Ctrl-C can wait for a product. It then needs no thread, whose memory would have to be faulted in."""
+    axes = [pair for x, term in zip(arrays, letters, strict=True) for pair in zip(term, x.shape, strict=True)]
+    return math.prod({letter: length for letter, length in axes if length > 1}.values()) <= _BRIEF_TERMS
+
+
 def _product(
     function: Callable[..., NDArray],
     name: str,
@@ -192,7 +200,10 @@ def _product(
         and node(arrays[0].T).is_same(node(arrays[1]))
     )
     if (all(map(_is_stored, arrays)) and not is_gram) or kind.kind == "b":
-        return calls.whole(function, name, arrays, tuple(chunks), kind)
+        result = calls.whole(function, name, arrays, tuple(chunks), kind)
+        if name != "einsum" and kind.char in "fdFD" and _is_brief(arrays, letters):
+            state_of(result).standalone = node(result), True
+        return result
     single_threaded = functools.partial(alone, function)
     return calls.in_pieces(single_threaded, name, arrays, letters, output, tuple(chunks), kind)
 
