@@ -178,3 +178,12 @@ def test_sums_of_short_products_have_the_bits_of_the_stored_products(length):
         fused = -terms.sum(axis=1)
         assert "reduced rows" in fused.explain()
         assert np.array_equal(fused.compute().view("u8"), (-terms.persist().sum(axis=1).compute()).view("u8"))
+
+
+@pytest.mark.parametrize("dtype", ["c8", "c16"])
+@pytest.mark.parametrize("axis", [None, 0, 1])
+def test_a_complex_sum_keeps_its_parts_apart_and_calls_no_function(axis, dtype):
+    z = np.array([[1 + 2j, complex(3, np.inf)], [5 - 1j, 7]], dtype)
+    lazy = da.from_array(z).sum(axis)
+    assert "by NumPy" not in lazy.explain()
+    np.testing.assert_array_equal(lazy.compute(), z.sum(axis), strict=True)

@@ -14,10 +14,11 @@ from typing import Any, Literal, TypeAlias, Unpack, overload
 
 import numpy as np
 
+from coterie._coterie import ArrayNode
 from coterie.array._core import calls, chunking
 from coterie.array._core.base import Array, from_node, is_same, is_unresolved, known_shape, state_of
 from coterie.array._core.calls import node, unmasked
-from coterie.array._core.expressions import Region
+from coterie.array._core.expressions import Region, supported
 from coterie.array._core.interface import Options, Out, SplitEvery
 from coterie.array._core.masks import is_masked
 from coterie.array._core.selection import apply_mask, selection_of
@@ -329,11 +330,7 @@ def _total(
     if dtype is not None and (x.dtype, kind) != _NATIVE_FLOATS:
         x = astype(x, kind)
     if ufunc is np.add and x.dtype.char in "FD":
-        parts = [
-            _fold(part(x), "sum", axes, keepdims, float, np.sum)
-            for part in (elementwise.real, elementwise.imag)
-        ]
-        return _started(ufunc, elementwise.mapped(_complex, "complex", parts, kind), initial)
+        return _started(ufunc, astype(_complex_sum(x, axes, keepdims), kind), initial)
     if ufunc is np.add and x.dtype == np.float16:
         # NumPy adds the rows of a block one by one without widening them, and in float16, 2048 + 1 rounds to 2048.
         x = astype(x, float)
@@ -342,11 +339,13 @@ def _total(
     return _started(ufunc, _fold(x, name, axes, keepdims, kind, function), initial)
 
 
-def _complex(real: NDArray, imag: NDArray) -> NDArray:
-    # `real + 1j * imag` would turn an infinite imaginary part into nan.
-    numbers = real.astype(complex)
-    numbers.imag = imag
-    return numbers
+def _complex_sum(x: Array, axes: _Axes, keepdims: bool) -> Array:
+    """Add the real and the imaginary parts separately."""
+    precision = x.dtype.char.lower()
+    parts = elementwise.real(x), elementwise.imag(x)
+    real, imag = (_fold(part, "sum", axes, keepdims, precision, np.sum) for part in parts)
+    numbers = supported(ArrayNode.map("complex", [node(real), node(imag)], list(real.shape)))
+    return from_node(numbers, real.chunks, x.dtype.char)
 
 
 _sum = functools.partial(_total, np.add)
