@@ -268,6 +268,10 @@ def keep(path: str | None, blobs: Sequence[bytes | memoryview]) -> list[Extent]:
 
 def _append(path: str, data: bytes) -> int:
     """Append data to a file that workers may share, and return where it starts."""
+    if not path:
+        raise OSError(
+            "this bag needs a temporary file, but none can be created: set TMPDIR to a writable directory"
+        )
     try:
         return scratch_files.append(path, data)
     except OSError as error:
@@ -475,16 +479,22 @@ def _read(file: int, start: int, length: int) -> bytes:
 
 
 class Spill:
-    """A temporary file that workers share. It exists as long as this object does."""
+    """A temporary file that workers share. It exists as long as this object does.
+
+    If it cannot be created, its path is empty. Only a write raises an error then, because most computations need none.
+    """
 
     def __init__(self) -> None:
-        self._file, self.path = scratch_files.create()
+        self.path = ""
+        with contextlib.suppress(OSError):
+            self._file, self.path = scratch_files.create()
 
     def __str__(self) -> str:
         return self.path
 
     def __del__(self) -> None:
-        self._file.close()
+        if self.path:
+            self._file.close()
 
 
 # Searching expressions

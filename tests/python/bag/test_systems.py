@@ -7,6 +7,7 @@ import os
 import stat
 import subprocess
 import sys
+import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -52,6 +53,27 @@ def test_concurrent_appends_to_a_scratch_file_stay_whole() -> None:
             assert [files.read_at(reader, 5004, start) for start in starts] == pieces
         finally:
             os.close(reader)
+
+
+@pytest.mark.parametrize("scheduler", ["sync", "processes"])
+def test_only_a_bag_that_needs_a_temporary_file_fails_without_one(scheduler, tmp_path, monkeypatch) -> None:
+    monkeypatch.setenv("TMPDIR", str(tmp_path / "absent"))
+    numbers = bag.range(20_000, npartitions=2).map(float)
+    assert numbers.sum().compute(scheduler=scheduler) == 199_990_000
+    counts = numbers.map(bool).frequencies()
+    assert dict(counts.compute(scheduler=scheduler)) == {False: 1, True: 19_999}
+    with pytest.raises(OSError, match="needs a temporary file.*TMPDIR"):
+        numbers.sort().compute(scheduler=scheduler)
+
+
+@pytest.mark.skipif(IS_WINDOWS, reason="it has one directory for temporary files")
+def test_a_read_only_system_has_its_scratch_files_in_the_default_directory(tmp_path, monkeypatch) -> None:
+    monkeypatch.delenv("TMPDIR", raising=False)
+    monkeypatch.setattr(os, "access", lambda *_: False)
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    file, path = scratch_files.create()
+    with file:
+        assert Path(path).resolve().parent == tmp_path.resolve()
 
 
 @pytest.mark.slow

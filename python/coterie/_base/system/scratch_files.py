@@ -59,8 +59,8 @@ else:
 
     def create() -> tuple[IO[bytes], str]:
         """Return a new file, and the path by which other processes reach it until it is closed."""
-        # Avoid `/tmp`, which may be backed by memory.
-        directory = os.environ.get("TMPDIR") or ("/var/tmp" if os.path.isdir("/var/tmp") else None)  # noqa: PTH112, S108 - a str; the file is private
+        # Avoid `/tmp`, which may be backed by memory. In a read-only container, it is often the only choice.
+        directory = os.environ.get("TMPDIR") or ("/var/tmp" if os.access("/var/tmp", os.W_OK) else None)  # noqa: S108 - the file is private
         # An unlinked file disappears when the process ends, even if the process is killed.
         unlinked = tempfile.TemporaryFile(dir=directory)  # noqa: SIM115 - the caller closes it
         path = f"/proc/{os.getpid()}/fd/{unlinked.fileno()}"
