@@ -15,11 +15,12 @@ import numpy as np
 from coterie._base.borrowed import dask as borrowed_dask
 from coterie._distributed import layers
 from coterie.array import standard
-from coterie.array._core import adapters, base, chunking, explaining, interface
+from coterie.array._core import adapters, base, chunking, explaining, interface, misfits
 from coterie.array._core.masks import has_mask, has_masked_item, is_masked
 from coterie.array._core.resolver import boxed
 from coterie.array._core.state import BaseArray
 from coterie.array._core.types import ArrayLike, ChunksLike, DTypeLike, Function, NDArray, Shape
+from coterie.array._core.validation import ShapeError
 from coterie.array._dask import collection as dask, disguise as dask_disguise, tasks as dask_tasks
 from coterie.array._dask.adapter import DaskAdapter
 from coterie.array._dask.collection import from_dask
@@ -308,8 +309,19 @@ class Array(BaseArray):
         return explaining.explain(self)
 
     def compute_chunk_sizes(self) -> Array:
-        """Determine the lengths that are not known yet, as after a boolean mask, and store them here."""
-        running.count(self)
+        """Determine the lengths that are not known yet, as after a boolean mask, and store them here.
+
+        If the array comes straight from your function, and its blocks have other shapes than were declared, it is persisted.
+        """
+        if base.is_unresolved(self) or not misfits.results_of_functions([self]):
+            running.count(self)
+            return self
+        try:
+            misfits.probe(self).any().compute()
+        except ShapeError:
+            joined = self.persist()
+            base.assign(self, joined)
+            self.chunks = joined.chunks
         return self
 
     def __array__(self, dtype: DTypeLike | None = None, copy: bool | None = None) -> NDArray:

@@ -40,6 +40,18 @@ def test_sums_and_filters_need_no_chunks():
     assert [one.tolist() for one in da.compute(even, x.sum(), even)] == [[0, 2, 4, 6, 8], 45, [0, 2, 4, 6, 8]]
 
 
+@pytest.mark.parametrize("name", [*RESHAPING, "unchanged"])
+def test_compute_chunk_sizes_finds_undeclared_lengths_as_in_dask(name):
+    ours, theirs = (
+        module.from_array(GRID, (1, 3)).map_blocks(RESHAPING.get(name, np.sort), dtype=int)
+        for module in (da, dask.array)
+    )
+    assert ours.compute_chunk_sizes() is ours
+    assert ours.chunks == theirs.compute_chunk_sizes().chunks
+    assert ours.shape == theirs.shape
+    np.testing.assert_array_equal((ours - ours.mean())[:, 1:], (theirs - theirs.mean())[:, 1:])
+
+
 @pytest.mark.slow
 def test_workers_may_return_blocks_of_other_shapes():
     x = da.arange(10, chunks=5)

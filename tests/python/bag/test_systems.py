@@ -62,7 +62,7 @@ def test_only_a_bag_that_needs_a_temporary_file_fails_without_one(scheduler, tmp
     assert numbers.sum().compute(scheduler=scheduler) == 199_990_000
     counts = numbers.map(bool).frequencies()
     assert dict(counts.compute(scheduler=scheduler)) == {False: 1, True: 19_999}
-    with pytest.raises(OSError, match="needs a temporary file.*TMPDIR"):
+    with pytest.raises(OSError, match=r"needs a temporary file.*TMPDIR"):
         numbers.sort().compute(scheduler=scheduler)
 
 

@@ -15,7 +15,7 @@ import numpy as np
 
 from coterie._coterie import ArrayNode
 from coterie.array._core import calls
-from coterie.array._core.base import Array
+from coterie.array._core.base import Array, from_node
 from coterie.array._core.expressions import (
     Block,
     BlockFunction,
@@ -65,6 +65,13 @@ def results_of_functions(arrays: Sequence[Array]) -> dict[int, Unchecked]:
         for at, one in last.items()
         if isinstance(one, Call) and one.function.unchecked
     }
+
+
+def probe(array: Array) -> Array:
+    """Return an array of False that reads each block of this one, and so checks its shape."""
+    dtype = np.dtype(bool)
+    expression = calls.elementwise(lambda _: False, "probe", [array], array.shape, dtype)
+    return from_node(expression, array.chunks, dtype)
 
 
 class Misfits:
