@@ -388,6 +388,7 @@ def test_dask_refuses_blocks_of_another_shape_than_declared():
     x = da.arange(4, chunks=2).map_blocks(np.repeat, 2, dtype=int)
     with pytest.raises(ValueError, match="shape"):
         dask.compute(x, x.rechunk(1))
+    assert dask.compute(x.rechunk(-1))[0].tolist() == [0, 0, 1, 1, 2, 2, 3, 3]
 
 
 def test_a_joint_task_stops_when_dask_abandons_it():

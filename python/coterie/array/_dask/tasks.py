@@ -342,9 +342,11 @@ class WholeTask(_LocalTask):
         wholes = []
         for x, resolved, elements in zip(arrays, known, results, strict=True):
             chunks = None if misfits is None else misfits.chunks.get(id(elements))
-            cuts = (
-                _cuts(x, resolved, np.shape(elements)) if chunks is None else list(map(chunking.cuts, chunks))
-            )
+            # After a `rechunk`, the array's tasks do not correspond to the function's blocks.
+            if chunks is not None and tuple(map(len, chunks)) == x.numblocks:
+                cuts = list(map(chunking.cuts, chunks))
+            else:
+                cuts = _cuts(x, resolved, np.shape(elements))
             wholes.append((_as_chunk(elements, x), cuts))
         return wholes
 
