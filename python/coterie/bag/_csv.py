@@ -246,7 +246,8 @@ class _Table:
         cell narrower may be a header itself: R writes no name above its column of row names.
         """
         at = self.starts.index(line)
-        width = _filled(self.rows[at])
+        # Gaps do not count, or a note beside the first record would make it a header. Row names may lack a name.
+        width = 1 + sum(bool(str(name).strip()) for name in self.rows[at][1:])
         body = self.rows[at + 1 :]
         is_apart = self._is_above_blank_line(at - 1)
         if not body or (len(body) < at and not is_apart):

@@ -194,3 +194,9 @@ def test_an_error_names_the_line(line: int, tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("a,b\n" + "1,2\n" * (line - 2) + "x,2\n" + "1,2\n" * 200)
     with pytest.raises(ValueError, match=f"line {line} of"):
         bag.read_csv(tmp_path / "a.csv").pluck("a").map(int).compute(scheduler="sync")
+
+
+def test_a_note_beside_the_first_record_does_not_make_the_header_a_title(tmp_path: Path) -> None:
+    with pytest.raises(csv.Error, match="if it is a title"):
+        read(tmp_path, "name,age,,\nann,30,,check this\nbob,40,,\n")
+    assert read(tmp_path, "Ages,,\n,name,age\n0,ann,30\n") == [{"": "0", "name": "ann", "age": "30"}]
