@@ -39,7 +39,8 @@ def canonical(key: Any) -> object:
         return key
     if kind is float:
         return key if key == key else _Missing.NAN  # noqa: PLR0124 - the test for NaN
-    if kind.__hash__ is tuple.__hash__ or kind.__hash__ is frozenset.__hash__:
+    method: object = kind.__hash__
+    if method is tuple.__hash__ or method is frozenset.__hash__:
         if _NEVER_NAN.issuperset(map(type, key)) or all(map(is_, map(canonical, key), key)):
             return key
         return (tuple if isinstance(key, tuple) else frozenset)(map(canonical, key))
@@ -82,7 +83,8 @@ def stable_hash(key: Any) -> int:
 def partial_hash(key: Any) -> tuple[int, tuple[bool, ...]]:
     """Hash those items of a tuple that have a stable hash, and tell which they are. Any other key has no items."""
     hashes: list[int | None] = []
-    for item in key if type(key).__hash__ is tuple.__hash__ else ():
+    method: object = type(key).__hash__
+    for item in key if method is tuple.__hash__ else ():
         try:
             hashes.append(stable_hash(item))
         except OwnHashError:
