@@ -134,6 +134,23 @@ def netcdf_location(array: Any) -> tuple[str, str] | None:
     return (file, posixpath.join("/", group, array.variable_name)) if file else None
 
 
+def netcdf4_path(array: Any) -> str | None:
+    """Return the path under which the netCDF4 backend opens an array's file; None for any other backend or source."""
+    manager: Any = getattr(getattr(array, "datastore", None), "_manager", None)
+    opener = getattr(manager, "_opener", None)
+    if opener is None or opener is not getattr(sys.modules.get("netCDF4"), "Dataset", None):
+        return None
+    path = manager._args[0]
+    return path if isinstance(path, str) and manager._kwargs.get("memory") is None else None
+
+
+@contextlib.contextmanager
+def locked_variable(array: Any) -> Iterator[Any]:
+    """Yield the variable of the netCDF4 backend's array, while holding the lock that the backend holds for a read."""
+    with array.datastore.lock:
+        yield array.get_array(needs_lock=False)
+
+
 def library_array(array: object) -> Any:
     """Return the array of Zarr or of a netCDF library that a backend's array wraps, or else `array` itself."""
     unwrap = getattr(array, "get_array", None) or getattr(array, "get_variable", None)

@@ -15,6 +15,7 @@ from coterie._base.borrowed import xarray as borrowed_xarray
 from coterie.array._core import chunking
 from coterie.array._core.types import Chunks
 from coterie.array._core.validation import is_from
+from coterie.array._sources import netcdf_chunks
 
 # A single lock for all HDF5 and netCDF files, because the libraries are not thread-safe even across different
 # files. h5py's own lock is not enough: netCDF4 and PyTables have none, and all three may share one copy of
@@ -65,7 +66,7 @@ def with_lock(source: object) -> tuple[Any, AbstractContextManager[object]]:
     """Return an object that reads a source, and the lock that a thread has to hold meanwhile.
 
     For a netCDF variable of xarray, the object is a copy that acquires the lock itself, and only while it reads the
-    file. Several threads can then decode values at the same time.
+    file. Several threads can then decompress and decode values at the same time.
     """
     *wrappers, inner = layers_of(source)
     if not wrappers or not is_from(inner, *_XARRAY_NETCDF_MODULES):
@@ -77,7 +78,9 @@ def with_lock(source: object) -> tuple[Any, AbstractContextManager[object]]:
 
 @functools.cache
 def _locking(backend: Any) -> type:
-    def read(self: object, key: object) -> object:
+    def read(self: object, key: Any) -> object:
+        if (block := netcdf_chunks.read(self, key.tuple, library_lock)) is not None:
+            return block
         with library_lock:
             return backend.__getitem__(self, key)
 
