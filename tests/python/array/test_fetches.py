@@ -17,7 +17,7 @@ import zarr
 
 import coterie
 import coterie.array as da
-from coterie.array._sources import stored
+from coterie.array._sources import netcdf_chunks, stored
 from support.programs import output_of, read_program
 from support.waiting import TIMEOUT
 
@@ -100,16 +100,16 @@ def test_a_workflow_fetches_each_stored_chunk_once(weather, name, monkeypatch):
     xr.testing.assert_allclose(lazy.compute(), wanted)
     assert set(store.fetches.values()) == {1}
 
-    reads, backend = collections.Counter(), xr.backends.netCDF4_.NetCDF4ArrayWrapper
+    reads = collections.Counter()
     with xr.open_mfdataset(f"{directory}/*.nc") as files:
-        lazy, read = WORKFLOWS[name](files), backend.__getitem__
+        lazy, read = WORKFLOWS[name](files), netcdf_chunks.read  # each read is offered to it first
 
-        def counted(self, key):
-            days = range(self.shape[0])[key.tuple[0]]
-            reads.update({(id(self.datastore), self.variable_name, day // 10) for day in days})
-            return read(self, key)
+        def counted(backend, key, lock):
+            days = range(backend.shape[0])[key[0]]
+            reads.update({(id(backend.datastore), backend.variable_name, day // 10) for day in days})
+            return read(backend, key, lock)
 
-        monkeypatch.setattr(backend, "__getitem__", counted)
+        monkeypatch.setattr(netcdf_chunks, "read", counted)
         xr.testing.assert_allclose(lazy.compute(), wanted)
     assert set(reads.values()) == {1}
 

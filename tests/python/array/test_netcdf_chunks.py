@@ -5,6 +5,7 @@ This uses private attributes of xarray's file manager. Without them, netCDF does
 
 from __future__ import annotations
 
+import warnings
 from pathlib import Path
 from typing import Any
 
@@ -50,7 +51,7 @@ def write(
 
 
 def opened(path: Any, **settings: Any) -> xr.Dataset:
-    return xr.open_dataset(path, engine="netcdf4", chunks=-1, chunked_array_type="coterie", **settings)
+    return xr.open_dataset(path, chunks=-1, chunked_array_type="coterie", **settings)
 
 
 def check(path: Path, name: str = "v", **settings: Any) -> None:
@@ -75,6 +76,27 @@ def test_a_packed_variable_in_a_group_is_masked_and_scaled(more, decoded, tmp_pa
     attributes = {"scale_factor": 0.01, "add_offset": 270.0} | more
     check(write(tmp_path / "a.nc", values, "g/h/v", attributes, fill_value=-7), group="g/h")
     assert bool(decoded) == HAS_HDF5
+
+
+@pytest.mark.parametrize("engine", ["netcdf4", "scipy"])
+@pytest.mark.parametrize(
+    ("dtype", "attributes"),
+    [
+        ("i2", {"scale_factor": 0.01, "add_offset": 270.0}),
+        ("i2", {"scale_factor": np.float32(0.3), "missing_value": np.int16(5)}),
+        ("i2", {"scale_factor": np.float32(1e35)}),  # only numbers that are not in the file overflow
+        ("i2", {"units": "days since 2000-01-01"}),
+        ("i1", {"scale_factor": 0.5, "_Unsigned": "true"}),
+        ("i4", {"scale_factor": 0.01}),
+    ],
+    ids=str,
+)
+def test_a_long_read_of_packed_numbers_is_decoded_as_by_xarray(dtype, attributes, engine, tmp_path) -> None:
+    values = np.random.default_rng(0).integers(-3000, 3000, (600, 500)).astype(dtype)
+    attributes = attributes | {"_FillValue": values.dtype.type(-7)}
+    xr.Dataset({"v": (("y", "x"), values, attributes)}).to_netcdf(path := tmp_path / "a.nc", engine=engine)
+    with warnings.catch_warnings(action="ignore", category=xr.SerializationWarning):  # of two fill values
+        check(path, engine=engine)
 
 
 @pytest.mark.parametrize(

@@ -186,6 +186,13 @@ def decoder_of(layer: Any) -> Any:
     return layer.func if is_elementwise else None
 
 
+def with_decoder(layer: Any, decode: Callable[..., Any]) -> object:
+    """Return a copy of a decoding layer that applies another function."""
+    layer = copy.copy(layer)
+    layer.func = decode
+    return layer
+
+
 @contextlib.contextmanager
 def opened_target(target: Any) -> Iterator[Any]:
     """Yield a target of writes without xarray's wrapper. Then close its file, if other processes write it too."""

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import copy
 import functools
+import itertools
 import math
 import threading
-from collections.abc import Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
 from numbers import Integral
 from typing import Any
 
+import numpy as np
+
 from coterie._base.borrowed import xarray as borrowed_xarray
 from coterie.array._core import chunking
-from coterie.array._core.types import Chunks
+from coterie.array._core.types import Chunks, NDArray
 from coterie.array._core.validation import is_from
 from coterie.array._sources import netcdf_chunks
 
@@ -28,6 +31,8 @@ _XARRAY_NETCDF_MODULES = (*borrowed_xarray.HDF5_BACKENDS, borrowed_xarray.SCIPY_
 _SHORT_READ = 1 << 20
 # The largest read in bytes. Longer reads are no faster, and take more memory.
 _LONG_READ = 1 << 23
+# The fewest elements in a read that repay decoding all 65,536 numbers of 16 bits.
+_TABLE_READ = 1 << 18
 
 
 def layers_of(source: object) -> list[Any]:
@@ -73,7 +78,32 @@ def with_lock(source: object) -> tuple[Any, AbstractContextManager[object]]:
         return source, lock_of(source)
     inner = copy.copy(inner)
     inner.__class__ = _locking(inner.__class__)
-    return rewrapped(wrappers, inner), nullcontext()
+    return rewrapped(list(_fused(wrappers)), inner), nullcontext()
+
+
+def _fused(wrappers: list[Any]) -> Iterator[Any]:
+    """Yield xarray's layers, with one in place of consecutive decoders of numbers, such as masking and scaling."""
+    for decodes, group in itertools.groupby(wrappers, lambda one: bool(borrowed_xarray.decoder_of(one))):
+        layers = list(group)
+        # Dates are left alone, because their type may depend on the other dates of a read.
+        if decodes and len(layers) > 1 and all(one.dtype.kind in "iuf" for one in layers):
+            decoders = list(map(borrowed_xarray.decoder_of, reversed(layers)))
+            layers = [borrowed_xarray.with_decoder(layers[0], functools.partial(_decoded, decoders))]
+        yield from layers
+
+
+def _decoded(decoders: list[Any], block: NDArray) -> NDArray:
+    """Apply decoders. Each makes a copy, so packed numbers are looked up in a table of all their decoded values."""
+
+    def decode(part: NDArray) -> NDArray:
+        return functools.reduce(lambda values, decoder: decoder(values), decoders, part)
+
+    if block.dtype.kind in "iu" and block.itemsize <= 2 and block.size >= _TABLE_READ:
+        codes = np.arange(256**block.itemsize, dtype=f"u{block.itemsize}")
+        # A decoder may fail on a number that is not in the block.
+        with suppress(Exception), np.errstate(all="raise"):
+            return decode(codes.view(block.dtype))[block.view(codes.dtype)]
+    return decode(block)
 
 
 @functools.cache
