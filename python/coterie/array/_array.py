@@ -15,7 +15,7 @@ import numpy as np
 from coterie._base.borrowed import dask as borrowed_dask
 from coterie._distributed import layers
 from coterie.array import standard
-from coterie.array._core import adapters, base, chunking, explaining, interface, misfits
+from coterie.array._core import adapters, base, calls, chunking, explaining, interface, misfits
 from coterie.array._core.masks import has_mask, has_masked_item, is_masked
 from coterie.array._core.resolver import boxed
 from coterie.array._core.state import BaseArray
@@ -313,7 +313,7 @@ class Array(BaseArray):
 
         If the array comes straight from your function, and its blocks have other shapes than were declared, it is persisted.
         """
-        if base.is_unresolved(self) or not misfits.results_of_functions([self]):
+        if base.is_unresolved(self) or not misfits.results_of_functions([calls.node(self)]):
             running.count(self)
             return self
         try:

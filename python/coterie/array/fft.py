@@ -24,7 +24,7 @@ from coterie.array._core.types import ArrayLike, Axes, ChunksLike, DTypeLike, ND
 from coterie.array._routines import creation, elementwise
 from coterie.array._routines.arguments import axes_of
 from coterie.array._routines.shapes import roll
-from coterie.array._runtime.dispatch import ignores_dask_masks, like
+from coterie.array._runtime.dispatch import like
 
 __all__ = [
     "fft", "fft2", "fft_wrap", "fftfreq", "fftn", "fftshift", "hfft", "ifft", "ifft2", "ifftn", "ifftshift",
@@ -169,7 +169,7 @@ def fft_wrap(
         f"Apply :func:`numpy.fft.{kind}` lazily.\n\n>>> lazy = da.fft.{kind}(da.ones((4, 4), chunks=2))"
     )
     # Register only NumPy's own functions for dispatch, so that wrapping another function does not affect other code.
-    return ignores_dask_masks(like(fft_func)(transform) if module is np.fft else transform)
+    return like(fft_func)(transform) if module is np.fft else transform
 
 
 fft = fft_wrap(np.fft.fft)
@@ -230,7 +230,6 @@ def _shifted(x: ArrayLike, axes: Axes, sign: int) -> Array:
     return roll(x, [sign * (known_shape(x)[one] // 2) for one in shifted_axes], shifted_axes)
 
 
-@ignores_dask_masks
 @like(np.fft.fftshift)
 def fftshift(x: ArrayLike, axes: Axes = None) -> Array:
     """Move the frequency zero to the middle, as :func:`numpy.fft.fftshift` does.
@@ -241,7 +240,6 @@ def fftshift(x: ArrayLike, axes: Axes = None) -> Array:
     return _shifted(x, axes, 1)
 
 
-@ignores_dask_masks
 @like(np.fft.ifftshift)
 def ifftshift(x: ArrayLike, axes: Axes = None) -> Array:
     """Undo :func:`fftshift`, as :func:`numpy.fft.ifftshift` does.

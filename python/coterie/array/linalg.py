@@ -37,7 +37,7 @@ from coterie.array._routines.creation import arange, eye, zeros
 from coterie.array._routines.padding import tril, triu
 from coterie.array._routines.products import alone, dot, matmul, outer, squares, tensordot
 from coterie.array._routines.shapes import concatenate, diagonal as _diagonal, moveaxis, stack
-from coterie.array._runtime.dispatch import dispatch, ignores_dask_masks
+from coterie.array._runtime.dispatch import dispatch
 
 __all__ = [
     "cholesky", "cross", "det", "diagonal", "eigh", "eigvalsh", "inv", "lstsq", "lu", "matmul", "matrix_norm",
@@ -151,7 +151,6 @@ def _in_place(function: _Function, name: str, *matrices: Array) -> Array:
     return calls.whole(call, name, transposed, transposed[-1].chunks, dtype, overwrites=True).T
 
 
-@ignores_dask_masks
 def qr(a: ArrayLike, *, mode: str = "reduced") -> _QRResult:
     """Factorize `a` into an orthogonal Q and an upper triangular R, as :func:`numpy.linalg.qr` does.
 
@@ -234,7 +233,6 @@ def sfqr(data: ArrayLike, name: object = None) -> tuple[Array, Array]:  # noqa: 
     return qr(data)
 
 
-@ignores_dask_masks
 def svd(a: ArrayLike, coerce_signs: bool = True, full_matrices: bool = False) -> _SVDResult:
     """Return the singular value decomposition of a matrix: ``u @ diag(s) @ v``.
 
@@ -376,7 +374,6 @@ def lu(a: ArrayLike) -> tuple[Array, Array, Array]:
     return p, tril(both, -1) + eye(size, a.chunks, dtype=both.dtype), triu(both)
 
 
-@ignores_dask_masks
 def cholesky(a: ArrayLike, lower: bool = False) -> Array:
     """Return the Cholesky factor of a positive definite matrix: the upper one by default, as in dask.
 
@@ -392,7 +389,6 @@ def cholesky(a: ArrayLike, lower: bool = False) -> Array:
     return factor if lower else matrix_transpose(factor).conj()
 
 
-@ignores_dask_masks
 def solve(a: ArrayLike, b: ArrayLike, sym_pos: object = None, assume_a: str = "gen") -> Array:
     """Solve ``a @ x = b``. With ``assume_a="pos"`` the matrix is taken to be positive definite.
 
@@ -444,7 +440,6 @@ def solve_triangular(a: ArrayLike, b: ArrayLike, lower: bool = False) -> Array:
     return _solved(function, "solve_triangular", a, b, "trtrs", lower=lower)
 
 
-@ignores_dask_masks
 def inv(a: ArrayLike) -> Array:
     """Return the inverse of a matrix, as :func:`numpy.linalg.inv` does.
 
@@ -458,7 +453,6 @@ def inv(a: ArrayLike) -> Array:
     return _result(np.linalg.inv, "inv", [a], a.shape[-2:])
 
 
-@ignores_dask_masks
 def pinv(a: ArrayLike, *, rtol: ArrayLike | None = 1e-15) -> Array:
     """Return the pseudo-inverse of a matrix, as :func:`numpy.linalg.pinv` does.
 
@@ -481,7 +475,6 @@ def _is_significant(a: Array, values: Array, rtol: ArrayLike | None) -> Array:
     return values > values[..., :1] * elementwise.asarray(rtol)[..., None]
 
 
-@ignores_dask_masks
 def det(a: ArrayLike) -> Array:
     """Return the determinant of a matrix, as :func:`numpy.linalg.det` does.
 
@@ -491,7 +484,6 @@ def det(a: ArrayLike) -> Array:
     return _result(np.linalg.det, "det", [_matrix(a, is_square=True)], ())
 
 
-@ignores_dask_masks
 def slogdet(a: ArrayLike) -> _SlogdetResult:
     """Return the sign of the determinant and its logarithm, as :func:`numpy.linalg.slogdet` does.
 
@@ -510,7 +502,6 @@ def _of_triangle(function: _Function, triangle: str) -> _Function:
     return functools.partial(function, UPLO=triangle)
 
 
-@ignores_dask_masks
 def eigh(a: ArrayLike, UPLO: str = "L") -> _EighResult:  # noqa: N803 - NumPy's own name
     """Return the eigenvalues and eigenvectors of a symmetric matrix, as :func:`numpy.linalg.eigh` does.
 
@@ -523,7 +514,6 @@ def eigh(a: ArrayLike, UPLO: str = "L") -> _EighResult:  # noqa: N803 - NumPy's 
     return _EighResult(values.real, vectors)
 
 
-@ignores_dask_masks
 def lstsq(a: ArrayLike, b: ArrayLike) -> tuple[Array, Array, Array, Array]:
     """Solve ``a @ x = b`` by least squares.
 
@@ -599,7 +589,6 @@ def norm(x: ArrayLike, ord: Any = None, axis: Axes = None, keepdims: bool = Fals
 # ── Names of the array API standard ──────────────────────────────────────────────────────────────────────────────────
 
 
-@ignores_dask_masks
 def eigvalsh(a: ArrayLike, UPLO: str = "L") -> Array:  # noqa: N803 - NumPy's own name
     """Return the eigenvalues of a symmetric matrix, as :func:`numpy.linalg.eigvalsh` does.
 
@@ -610,7 +599,6 @@ def eigvalsh(a: ArrayLike, UPLO: str = "L") -> Array:  # noqa: N803 - NumPy's ow
     return _result(_of_triangle(np.linalg.eigvalsh, UPLO), "eigvalsh", [a], a.shape[-1:]).real
 
 
-@ignores_dask_masks
 def svdvals(a: ArrayLike) -> Array:
     """Return the singular values of a matrix.
 
@@ -620,7 +608,6 @@ def svdvals(a: ArrayLike) -> Array:
     return svd(a)[1]
 
 
-@ignores_dask_masks
 def matrix_rank(a: ArrayLike, *, rtol: ArrayLike | None = None) -> Array:
     """Return the number of singular values that exceed `rtol` times the largest one.
 

@@ -40,6 +40,25 @@ def test_sums_and_filters_need_no_chunks():
     assert [one.tolist() for one in da.compute(even, x.sum(), even)] == [[0, 2, 4, 6, 8], 45, [0, 2, 4, 6, 8]]
 
 
+@pytest.mark.parametrize("compute", [da.compute, dask.compute])
+@pytest.mark.parametrize("dtype", ["?", "i1", "u8", "f4", "f8"])
+@pytest.mark.parametrize("total", ["sum", "prod", "min", "max", "any", "all"])
+def test_a_total_does_not_rely_on_the_shape_of_blocks(total, dtype, compute):
+    # The filter leaves a whole block, a part of one, and nothing.
+    for elements in (np.array([1, 2, 3, 0, 4, 0, 0, 0, 0]), np.array([-1, -2, -3, 0, -4, 0, 0, 0, 0])):
+        typed = elements.astype(dtype)
+        y = da.from_array(typed, 3).map_blocks(lambda block: block[block != 0])
+        expected = getattr(typed[typed != 0], total)()
+        np.testing.assert_array_equal(compute(getattr(y, total)())[0], expected, strict=True)
+
+
+def test_only_empty_blocks_have_a_sum_but_no_maximum():
+    nothing = da.arange(4, chunks=2).map_blocks(lambda block: block[block < 0])
+    assert nothing.sum().compute() == 0
+    with pytest.raises(ValueError, match="only empty blocks"):
+        nothing.max().compute()
+
+
 @pytest.mark.parametrize("name", [*RESHAPING, "unchanged"])
 def test_compute_chunk_sizes_finds_undeclared_lengths_as_in_dask(name):
     ours, theirs = (
@@ -58,8 +77,9 @@ def test_workers_may_return_blocks_of_other_shapes():
     even = (x + 0).map_blocks(lambda block: block[block % 2 == 0])
     with coterie.Pool(1) as pool:
         assert [one.tolist() for one in da.compute(x.sum(), even, engine=pool)] == [45, [0, 2, 4, 6, 8]]
+        assert [one.compute(engine=pool) for one in (even.sum(), even.max())] == [20, 8]
         with pytest.raises(ValueError, match=r"np\.nan"):
-            even.sum().compute(engine=pool)
+            even.mean().compute(engine=pool)
 
 
 @pytest.mark.parametrize("compute", [da.compute, da.persist, dask.compute])
@@ -68,10 +88,13 @@ def test_workers_may_return_blocks_of_other_shapes():
     [
         lambda y: [y.mean()],
         lambda y: [y[3:]],
+        lambda y: [y.sum() + y.max()],
+        lambda y: [(y + 1).sum()],
+        lambda y: [y.sum().astype(float)],
         lambda y: [y, y + 1],
         lambda y: [y, y[y > 0]],
         lambda y: [y.map_blocks(np.copy)],
-        lambda y: [da.arange(2).map_blocks(lambda _: y.sum().compute(), dtype=int)],
+        lambda y: [da.arange(2).map_blocks(lambda _: y.mean().compute(), dtype=int)],
     ],
 )
 def test_a_later_step_refuses_a_block_of_another_shape(step, compute):

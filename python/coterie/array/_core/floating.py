@@ -84,6 +84,7 @@ def _with_settings(operation: Call, settings: _Settings) -> Call:
     # A user's function must not become a loop of the engine. It may change its inputs.
     function = Opaque(raising) if hasattr(original, "trace") else copy.copy(original)
     function.call = raising
+    function.unchecked = original.unchecked
     return operation._replace(function=function, borrows=operation.borrows and not hasattr(original, "trace"))
 
 

@@ -13,6 +13,7 @@ from coterie._distributed import layers
 from coterie._distributed.dask_requests import Needs
 from coterie.array._core import spilling
 from coterie.array._core.base import is_unresolved
+from coterie.array._core.calls import node
 from coterie.array._core.misfits import results_of_functions
 from coterie.array._core.unresolved import steps_of
 from coterie.array._dask import tasks as dask_tasks
@@ -48,7 +49,7 @@ def join(members: Mapping[str, ArrayLayer], needs: Needs) -> Iterator[tuple[list
 
 def _comes_from_function(layer: ArrayLayer) -> bool:
     is_plain = isinstance(layer, dask_tasks.ChunkTasks) and not is_unresolved(list(layer.arrays))
-    return is_plain and bool(results_of_functions(layer.arrays))
+    return is_plain and bool(results_of_functions(list(map(node, layer.arrays))))
 
 
 def _bytes_of(members: Iterable[ArrayLayer]) -> float:

@@ -530,9 +530,10 @@ def map_blocks(
     warnings about undefined values. It is not fused if it asks for a value, as ``float(block.max())`` does, modifies
     an array in place, or reads an outside list, array or counter.
 
-    Blocks of another shape than was declared are joined if you compute or persist the result itself. A later step
-    raises `ValueError` for them, and so do blocks with masks or Python objects. A cluster calls the function again
-    after it has met such a block. An undeclared mask raises `TypeError`.
+    Blocks of another shape than was declared are joined if you compute or persist the result itself, or one total of
+    it: `sum`, `prod`, `min`, `max`, `any` or `all`. Any other step raises `ValueError` for them, and so do blocks with
+    masks or Python objects. Worker processes call the function again after they have met such a block. An undeclared
+    mask raises `TypeError`.
 
     If `dtype` is a string without a width, or a date or time span without a unit, the elements decide. All chunks are
     then kept in memory, and the dtype is complete only after `persist` or `compute_chunk_sizes`. Functions on masked

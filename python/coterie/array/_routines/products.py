@@ -30,7 +30,7 @@ from coterie.array._routines.arguments import as_tuple, axis_of, check_split
 from coterie.array._routines.blocks import lengths_of
 from coterie.array._routines.elementwise import apply, asarray, astype, chunks_of, shape_of
 from coterie.array._routines.reductions import count_along, squared_magnitude
-from coterie.array._runtime.dispatch import ignores_dask_masks, like
+from coterie.array._runtime.dispatch import like
 
 __all__ = ["dot", "einsum", "matmul", "outer", "tensordot", "vdot"]
 
@@ -339,7 +339,6 @@ def vdot(a: ArrayLike, b: ArrayLike) -> Array:
     return dot(asarray(a).conj().ravel(), asarray(b).ravel())
 
 
-@ignores_dask_masks
 @like(np.outer)
 def outer(a: ArrayLike, b: ArrayLike) -> Array:
     """Return the outer product of two flattened arrays, as :func:`numpy.outer` does.
@@ -378,7 +377,6 @@ def tensordot(lhs: ArrayLike, rhs: ArrayLike, axes: Any = 2) -> Array:
     return _product(multiply, "tensordot", [lhs, rhs], letters, output, chunks)
 
 
-@ignores_dask_masks
 @like(np.einsum)
 def einsum(
     *operands: Any,

@@ -56,11 +56,6 @@ def like(numpy_function: Function, elementwise: bool = False) -> Callable[[_F], 
     return decorate
 
 
-def ignores_dask_masks(function: _F) -> _F:
-    """Return the function unchanged."""
-    return function
-
-
 def ignores_unit(function: _F) -> _F:
     """Pass a function the numbers of a quantity, because its result is the same in any unit."""
 

@@ -36,7 +36,7 @@ from coterie.array._core.context import ComputeContext, Progress, active_context
 from coterie.array._core.expressions import flattened, functions_in, inputs_of, operations_of, with_replaced
 from coterie.array._core.masks import Masked, parts_of
 from coterie.array._core.memory import from_numpy
-from coterie.array._core.misfits import Misfits, Unchecked, results_of_functions
+from coterie.array._core.misfits import Misfits, Result, results_of_functions
 from coterie.array._core.nested import nested_in
 from coterie.array._core.resolver import Resolver, Unresolved
 from coterie.array._core.threads import inside, refuse_in_trace, this_thread
@@ -418,7 +418,7 @@ def _run_expressions(context: ComputeContext, arrays: list[Array], misfits: Misf
         context = replace(context, threads=0) if is_brief else context
     nodes = prepare(arrays, context.engine, context.limit)
     dtypes = [one.dtype for one in arrays]
-    functions = {} if misfits is None else results_of_functions(arrays)
+    functions = {} if misfits is None else results_of_functions(nodes)
     misfits = misfits or Misfits()
     if context.engine is not None:
         blocks = _run_there(context, context.engine, nodes, functions, misfits)
@@ -431,7 +431,7 @@ def _run_there(
     context: ComputeContext,
     engine: Engine,
     nodes: list[ArrayNode],
-    functions: dict[int, Unchecked],
+    functions: dict[int, Result],
     misfits: Misfits,
 ) -> Sequence[ArrayBlock | NDArray]:
     from coterie.array._distributed import running as cluster  # only clusters need it
@@ -443,26 +443,22 @@ def _run_there(
             raise
     # The planned tasks rely on the declared shapes, so fetch the functions' blocks one by one.
     operations, results = flattened(nodes)
-    last: dict[int, Any] = {at: operations[results[at]] for at in functions}
     # Their inputs and the other results may come from one function, so compute them together first.
-    slots = [
-        slot
-        for at, result in enumerate(results)
-        for slot in (inputs_of(last[at]) if at in last else [result])
-    ]
+    slots = [slot for at, slot in enumerate(results) if at not in functions]
+    slots += [slot for result in functions.values() for slot in inputs_of(result.call)]
     sources = cluster.persist(with_replaced(operations, slots, {}), engine, context.cluster_progress)
     kept = dict(zip(slots, sources, strict=True))
-    for at, call in last.items():
-        function = functions[at]
+
+    def fetch(at: int) -> ArrayBlock | NDArray:
+        if (result := functions.get(at)) is None:
+            return cluster.compute([kept[results[at]]], engine)[0]
+        _, call, function, _, _ = result
         inputs = [(kept[slot], spans) for slot, spans in call.inputs]
         counts = [len(cuts) - 1 for cuts in call.cuts]
-        misfits.collect(
-            at, call, cluster.each_block(function.call, call.name, inputs, function.dtypes, counts, engine)
-        )
-    return [
-        np.zeros(last[at].shape, last[at].dtype) if at in last else cluster.compute([kept[result]], engine)[0]
-        for at, result in enumerate(results)
-    ]
+        blocks = cluster.each_block(function.call, call.name, inputs, function.dtypes, counts, engine)
+        return misfits.collect(at, result, blocks, nodes[at].kind)
+
+    return list(map(fetch, range(len(nodes))))
 
 
 def prepare(arrays: list[Array], engine: Engine | None, limit: int | None = None) -> list[ArrayNode]:
