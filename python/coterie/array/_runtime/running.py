@@ -452,7 +452,8 @@ def _run_there(
     def fetch(at: int) -> ArrayBlock | NDArray:
         if (result := functions.get(at)) is None:
             return cluster.compute([kept[results[at]]], engine)[0]
-        _, call, function, _, _ = result
+        call: Any = result.call
+        function = result.function
         inputs = [(kept[slot], spans) for slot, spans in call.inputs]
         counts = [len(cuts) - 1 for cuts in call.cuts]
         blocks = cluster.each_block(function.call, call.name, inputs, function.dtypes, counts, engine)
