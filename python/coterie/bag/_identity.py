@@ -13,7 +13,7 @@ import pickle
 import struct
 import types
 from collections.abc import Callable, Generator, Iterator
-from typing import Any
+from typing import Any, Self
 
 from coterie.exceptions import ConfigError
 
@@ -21,7 +21,10 @@ Dump = Callable[[object], bytes | memoryview]
 
 # Loading a pickle gives the same object again, or one that behaves the same.
 _BY_NAME = (type, types.FunctionType, types.ModuleType, enum.Enum)
-_CONTAINERS = (list, dict, set, tuple)
+_PLAIN = frozenset({str, int, list, dict, set, tuple})
+# Only cloudpickle can copy these. They are read-only, so readers may share them.
+_VIEWS: tuple[type, ...] = (types.MappingProxyType, type({}.keys()), type({}.values()), type({}.items()))
+_OPAQUE = (*_BY_NAME, *_VIEWS)
 _NAN = pickle.BINFLOAT + struct.pack(">d", math.nan)
 
 
@@ -30,6 +33,12 @@ class LocalPickle(bytes):
 
     objects: list[object]
     dump: Dump
+
+    def __new__(cls, data: bytes | memoryview, objects: list[object], dump: Dump) -> Self:
+        self = super().__new__(cls, data)
+        self.objects = objects
+        self.dump = dump
+        return self
 
     def load(self) -> Any:
         """Return the elements."""
@@ -69,16 +78,13 @@ def _local_pickle(elements: object, is_kept: Callable[[object], bool], dump: Dum
 
     class Pickler(pickle.Pickler):
         def persistent_id(self, thing: object) -> int | None:
-            if type(thing) in (str, int, *_CONTAINERS) or not (isinstance(thing, _BY_NAME) or is_kept(thing)):
+            if type(thing) in _PLAIN or not (isinstance(thing, _OPAQUE) or is_kept(thing)):
                 return None
             objects.append(thing)
             return len(objects) - 1
 
     Pickler(file := io.BytesIO(), pickle.HIGHEST_PROTOCOL).dump(elements)
-    result = LocalPickle(file.getbuffer())
-    result.objects = objects
-    result.dump = dump
-    return result
+    return LocalPickle(file.getbuffer(), objects, dump)
 
 
 def _is_marker(thing: object) -> bool:
@@ -123,7 +129,7 @@ class _Scanner(pickle.Pickler):
         super().__init__(io.BytesIO(), protocol=5, buffer_callback=lambda _: None)
 
     def reducer_override(self, thing: object) -> Any:
-        if isinstance(thing, _BY_NAME):
+        if isinstance(thing, _OPAQUE):
             return NotImplemented if thing is int else (int, ())  # look no further
         self.has_marker = self.has_marker or _is_marker(thing)
         return NotImplemented

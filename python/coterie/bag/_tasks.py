@@ -19,7 +19,7 @@ import threading
 import weakref
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple, NoReturn, TypeAlias, TypeVar
+from typing import Any, NamedTuple, NoReturn, Self, TypeAlias, TypeVar
 
 from coterie._base.system import scratch_files
 from coterie._base.system.files import read_at
@@ -256,14 +256,36 @@ def dump(thing: object) -> bytes | memoryview:
 
 def keep(path: str | None, blobs: Sequence[bytes | memoryview]) -> list[Extent]:
     """Store pickles and return their extents. If they are large, they go to the file together in one write."""
-    if LocalPickle in map(type, blobs):
-        return list(blobs)
     lengths = list(map(len, blobs))
     # Keep huge data in memory. It would take several writes, and another worker could append between two of them.
     if path is None or not _SMALL <= sum(lengths) < _HUGE:
-        return list(map(bytes, blobs))
+        return list(map(as_bytes, blobs))
     starts = itertools.accumulate(lengths, initial=_append(path, b"".join(blobs)))
-    return list(zip(starts, lengths, strict=False))
+    return [
+        _LocalExtent(path, start, blob) if type(blob) is LocalPickle else (start, len(blob))
+        for start, blob in zip(starts, blobs, strict=False)
+    ]
+
+
+class _LocalExtent(tuple[int, int]):  # noqa: SLOT001 - a tuple cannot have a slot
+    """The extent of a `LocalPickle` in a file. Only the objects that it refers to stay in memory."""
+
+    _path: str
+    _rest: tuple[list[object], Dump]
+
+    def __new__(cls, path: str, start: int, blob: LocalPickle) -> Self:
+        self = super().__new__(cls, (start, len(blob)))
+        self._path = path
+        self._rest = blob.objects, blob.dump
+        return self
+
+    def read(self) -> LocalPickle:
+        """Return the pickle."""
+        (data,) = Stored(self._path, [(self[0], self[1])]).pickles()
+        return LocalPickle(data, *self._rest)
+
+    def __reduce_ex__(self, _protocol: object) -> tuple[object, ...]:
+        return bytes, (self.read().portable(),)
 
 
 def _append(path: str, data: bytes) -> int:
@@ -313,6 +335,8 @@ def store_to_send(streams: Iterable[Iterable[object]]) -> list[list[Extent]]:
     for extent in itertools.chain(*stored):
         if type(extent) is LocalPickle:
             extent.portable()
+        elif type(extent) is _LocalExtent:
+            extent.read().portable()
     return stored
 
 
@@ -445,6 +469,9 @@ class Stored:
         with contextlib.ExitStack() as stack:
             file = -1
             for extent in self.extents:
+                if type(extent) is _LocalExtent:
+                    yield extent.read()
+                    continue
                 if isinstance(extent, tuple) and file < 0:
                     file = scratch_files.open_for_reading(str(self.file))
                     stack.callback(os.close, file)

@@ -9,9 +9,11 @@ import math
 import operator
 import re
 import threading
+import tracemalloc
 from collections.abc import Callable
 from decimal import Decimal
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import dask
@@ -220,3 +222,28 @@ def test_inner_steps_keep_to_the_settings_of_the_request() -> None:
     joined = bag.from_delayed(shifted.sort(note).to_delayed()).join(numbers, note)
     bag.compute([joined], {"frame": numbers.to_dataframe()}, scheduler="sync", memory_limit="3 MiB")
     assert seen == {(threading.get_ident(), 3 << 20)}
+
+
+@pytest.mark.parametrize("scheduler", ["sync", "threads"])
+def test_shared_elements_with_a_marker_do_not_stay_in_memory(scheduler: str) -> None:
+    rows = bag.range(400, npartitions=2).map(lambda _: (bytes(200_000), math.nan))
+    tracemalloc.start()
+    try:
+        counts = bag.compute(
+            rows.filter(lambda row: operator.is_(row[1], math.nan)).count(), rows.count(), scheduler=scheduler
+        )
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert counts == (400, 400)
+    assert peak < 40_000_000
+
+
+@pytest.mark.parametrize("other", [None, math.nan])
+def test_a_view_of_a_dict_does_not_make_readers_share_other_objects(other: object) -> None:
+    def visit(row: Any) -> int:
+        row[0].visits += 1
+        return int(row[0].visits)
+
+    rows = bag.range(2, npartitions=1).map(lambda n: (SimpleNamespace(visits=0), {n: n}.keys(), other))
+    assert bag.compute(rows.map(visit), rows.map(visit), scheduler="sync") == ([1, 1], [1, 1])
