@@ -141,3 +141,32 @@ def test_arrays_of_unknown_length_are_masked(call: str) -> None:
 def test_a_masked_array_of_unknown_length_has_running_sums(axis: int | None) -> None:
     x = da.arange(6, chunks=2)
     assert da.ma.masked_equal(x, 3)[x > 0].cumsum(axis).compute().tolist() == [1, 3, None, 7, 12]
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda x, wrap: da.pad(x, wrap([1, 2])),
+        lambda x, wrap: da.pad(x, 1, constant_values=wrap([1, 2])),
+        lambda x, wrap: da.pad(x, 1, "linear_ramp", end_values=wrap([1, 2])),
+        lambda x, wrap: da.full_like(x, wrap([1, 2])[0, ...]),
+        lambda x, wrap: da.ones_like(x, shape=wrap([1, 2])),
+        lambda x, wrap: x.vindex[wrap([0, 1]), wrap([1, 0])],
+    ],
+)
+def test_a_setting_may_have_a_mask_that_hides_nothing(call: Any) -> None:
+    x = da.arange(4).reshape(2, 2)
+    result = call(x, np.ma.array).compute()
+    assert type(result) is np.ndarray
+    np.testing.assert_array_equal(result, call(x, np.array).compute())
+    with pytest.raises(TypeError, match="masked elements"):
+        call(x, lambda values: np.ma.array(values, mask=[True, False])).compute()
+
+
+def test_functions_that_pickles_of_earlier_releases_call_still_load() -> None:
+    still_unmasked = pickle.loads(b"ccoterie.array._dask.inputs\n_still_unmasked\n.")
+    assert type(still_unmasked(np.ma.array([1]))) is np.ndarray
+    with pytest.raises(TypeError, match="masked elements"):
+        still_unmasked(np.ma.array([1], mask=True))
+    as_complex = pickle.loads(b"ccoterie.array._routines.reductions\n_complex\n.")
+    assert as_complex(np.ones(1), np.full(1, np.inf)).tolist() == [complex(1, np.inf)]

@@ -21,7 +21,7 @@ from coterie.array._core.adapters import DaskInput
 from coterie.array._core.base import Array, from_node
 from coterie.array._core.context import ComputeContext
 from coterie.array._core.expressions import Block, functions_in, operations_of
-from coterie.array._core.masks import LazyFillValue, Masked
+from coterie.array._core.masks import LazyFillValue, Masked, refuse_mask
 from coterie.array._core.resolver import Resolver, Unresolved
 from coterie.array._core.types import Chunks, DType, NDArray, Shape
 from coterie.array._core.unresolved import promise, resolved_inputs, steps_of
@@ -90,6 +90,13 @@ def uses_client(array: Array) -> bool:
     return dask_graphs.client_of(operations) is not None or any(
         isinstance(one, _Blocks) for one in steps_of(array)
     )
+
+
+def _still_unmasked(block: NDArray) -> NDArray:
+    """Drop a mask that hides nothing. Arrays that earlier releases have pickled call this."""
+    if np.ma.is_masked(block):
+        raise refuse_mask()
+    return np.asarray(block)
 
 
 def from_graph(

@@ -14,7 +14,15 @@ import numpy as np
 
 from coterie._coterie import ArrayNode
 from coterie.array._core import calls, chunking, result_chunks
-from coterie.array._core.base import Array, from_node, is_same, is_unresolved, known_shape, with_chunks
+from coterie.array._core.base import (
+    Array,
+    from_node,
+    is_same,
+    is_unresolved,
+    known_shape,
+    map_arrays,
+    with_chunks,
+)
 from coterie.array._core.calls import node
 from coterie.array._core.memory import from_numpy
 from coterie.array._core.resolver import Resolver, Unresolved
@@ -382,7 +390,7 @@ class Points:
         self._array = array
 
     def __getitem__(self, key: object) -> Array:
-        parts = _each_axis(foreign.admit_all(key), self._array.ndim)
+        parts = _each_axis(map_arrays(calls.unmasked, foreign.admit_all(key)), self._array.ndim)
         if any(part is None for part in parts):
             raise IndexError("vindex does not support new axes (None)")
         if len(parts) == 1 and isinstance(parts[0], Array):

@@ -112,9 +112,17 @@ def _composed(_: object, routine: Any, *args: object, **kwargs: object) -> objec
     return routine.__wrapped__(*args, **kwargs)
 
 
-def _like(_: object, routine: _Routine, x: ArrayLike, *args: object, **kwargs: object) -> Array:
+def _settings(function: object, settings: object) -> Any:
+    """Replace masked arrays that stand for a few numbers, such as a width, by plain NumPy arrays."""
+    return map_arrays(lambda one: unmasked(one, function).compute(), settings, is_masked)
+
+
+def _like(function: object, routine: _Routine, x: ArrayLike, *args: object, **kwargs: object) -> Array:
     x = elementwise.asarray(x)
+    args, kwargs = _settings(function, (args, kwargs))
     data = routine(data_of(x), *args, **kwargs)
+    if not is_masked(x):
+        return data
     is_alike = data.shape == x.shape or math.isnan(data.size)
     return make(data, mask_of(x) if is_alike else creation.zeros_like(data, bool))
 
@@ -122,8 +130,10 @@ def _like(_: object, routine: _Routine, x: ArrayLike, *args: object, **kwargs: o
 def _padded(
     function: object, routine: _Routine, x: Array, width: object, mode: object = "constant", **kwargs: object
 ) -> Array:
+    x = elementwise.asarray(x)
+    width, kwargs = _settings(function, (width, kwargs))
     # Any other mode would compute the padding from masked elements as well as valid ones.
-    if mode not in ("constant", "edge", "reflect", "symmetric", "wrap"):
+    if not is_masked(x) or mode not in ("constant", "edge", "reflect", "symmetric", "wrap"):
         return routine(unmasked(x, function), width, mode, **kwargs)
     # A constant border is not masked, whatever its value is.
     settings = {} if mode == "constant" else kwargs

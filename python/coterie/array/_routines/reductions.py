@@ -339,6 +339,13 @@ def _total(
     return _started(ufunc, _fold(x, name, axes, keepdims, kind, function), initial)
 
 
+def _complex(real: NDArray, imag: NDArray) -> NDArray:
+    """Join the parts of complex numbers. Sums that earlier releases have pickled call this."""
+    numbers = real.astype(complex)
+    numbers.imag = imag
+    return numbers
+
+
 def _complex_sum(x: Array, axes: _Axes, keepdims: bool) -> Array:
     """Add the real and the imaginary parts separately."""
     precision = x.dtype.char.lower()
