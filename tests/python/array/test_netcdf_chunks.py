@@ -138,6 +138,13 @@ def test_chunks_that_are_read_again_are_left_to_the_cache_of_netcdf(decoded, tmp
     assert len(decoded) == 3 * HAS_HDF5
 
 
+def test_steps_through_chunks_of_several_times_are_left_to_the_cache_of_netcdf(decoded, tmp_path) -> None:
+    with opened(write(tmp_path / "a.nc", values := numbers())) as data:
+        for time in range(4):
+            np.testing.assert_array_equal(data.v[time].values, values[time])
+    assert not decoded
+
+
 def test_a_damaged_chunk_raises_the_error_of_netcdf(tmp_path) -> None:
     content = bytearray((path := write(tmp_path / "a.nc", numbers())).read_bytes())
     content[len(content) // 2] ^= 1

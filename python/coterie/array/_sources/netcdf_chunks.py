@@ -70,6 +70,9 @@ def _origins(variable: Any, chunk: list[int], spans: list[range]) -> list[Shape]
     starts = [range(one.start // n * n, one.stop, n) for one, n in zip(spans, chunk, strict=True)]
     if size < _SMALLEST_CHUNK or not all(spans) or math.prod(map(len, starts)) * size > _LARGEST_READ:
         return []
+    # A program that steps through time returns for the rest of each chunk, which would then be decompressed twice.
+    if 2 * len(spans[0]) <= min(starts[0][-1] + chunk[0], variable.shape[0]) - starts[0][0]:
+        return []
     origins = list(itertools.product(*starts))
     capacity = variable.get_var_chunk_cache()[0] // size
     recent = _recent.setdefault(variable.group(), {}).setdefault(variable.name, deque(maxlen=capacity))
