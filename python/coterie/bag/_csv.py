@@ -255,6 +255,9 @@ class _Table:
         # The cells of a single column may contain another delimiter, but hardly the same number of times.
         if is_one_column and any(len(cells) != len(self.rows[at]) for cells in body):
             return False
+        # A row that is as wide as the table may be its header, even above a blank line.
+        if _filled(self.rows[0]) == _filled(self.rows[at]):
+            return False
         return all(
             count <= width - 2 or (is_apart and count == 1) or self._is_above_blank_line(index)
             for index, count in enumerate(map(_filled, self.rows[:at]))
@@ -282,7 +285,8 @@ class _Table:
             return self.starts[-wide] if wide > 1 and chosen.width == 1 else None
         line = next(start for start, width in zip(self.starts, widths, strict=True) if width >= usual)
         if self is chosen:
-            # A first row that is as wide as the table is its header, unless it is set apart and punctuated as a sentence.
+            # A first row that is as wide as the table is its header. That is in doubt if it is set apart, and punctuated
+            # as a sentence.
             if self._is_above_blank_line(0) and self._is_spaced(0) and not self._is_spaced(1):
                 return max(line, self.starts[1])
             # A regular file may leave its last column unnamed.

@@ -208,8 +208,8 @@ def read_csv(
     - The delimiter is a comma, a semicolon, a tab or ``|``, or what a first line such as ``sep=;`` names.
     - A title is known by its shape alone. It is narrower than the table and stands above a blank line, or it is at least two
       cells narrower. Empty cells that pad it do not count. Any other first row that is one cell narrower raises `csv.Error`.
-    - A first row as wide as the table is the header, unless it stands above a blank line and, unlike the next row, has a
-      space after a delimiter. The last of three or more columns may have an empty name.
+    - A first row as wide as the table is the header. It raises `csv.Error` if it stands above a blank line and, unlike the
+      next row, has a space after a delimiter. The last of three or more columns may have an empty name.
     - Blank lines and unnamed empty columns at the end are dropped. A row of empty cells is kept.
     - An unclosed quote or a duplicate column name raises `csv.Error`.
     - A short row is filled with `restval`. A row with extra cells raises `csv.Error`, unless `restkey` names a key for them.

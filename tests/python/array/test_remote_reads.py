@@ -116,12 +116,13 @@ def test_opening_an_array_is_retried(server):
     assert da.from_zarr(f"{server.url}/data/plain").shape == VALUES.shape
 
 
-@pytest.mark.parametrize(("status", "requests"), [(503, 3), (403, 1)])
+# Since 2027.1, fsspec itself makes four attempts for each of ours.
+@pytest.mark.parametrize(("status", "requests"), [(503, (3, 12)), (403, (1,))])
 def test_a_lasting_failure_raises_after_a_bounded_number_of_requests(server, status, requests):
-    server.failures = {"/data/plain/c/0/0": [status] * 9}
+    server.failures = {"/data/plain/c/0/0": [status] * 20}
     with pytest.raises(aiohttp.ClientResponseError, match=f"{status}.*c/0/0"):
         da.from_zarr(f"{server.url}/data/plain")[0, 0].compute()
-    assert server.fetched_chunks() == {"0/0": requests}
+    assert server.fetched_chunks() in [{"0/0": count} for count in requests]
 
 
 def test_a_missing_chunk_has_the_fill_value_after_one_request(server):

@@ -37,11 +37,22 @@ def test_the_same_rows_are_read(text: str, blocksize: int | None, tmp_path: Path
 
 @pytest.mark.parametrize("blocksize", [None, 12])
 @pytest.mark.parametrize("delimiter", ",;\t")
-@pytest.mark.parametrize("title", ["Staff\n\n", "Staff\n\nMay\n\n", "Staff{}\n{}\n", "Staff, May\n\n"])
+@pytest.mark.parametrize("title", ["Staff\n\n", "Staff\n\nMay\n\n", "Staff{}\n{}\n"])
 def test_a_title_is_skipped(title: str, delimiter: str, blocksize: int | None, tmp_path: Path) -> None:
     text = title.replace("{}", delimiter) + CLEAN.replace(",", delimiter)
     assert read(tmp_path, text, blocksize=blocksize) == ROWS
     assert read(tmp_path, text, skiprows=title.count("\n")) == ROWS
+
+
+def test_a_sentence_that_is_as_wide_as_the_table_may_be_its_header(tmp_path: Path) -> None:
+    with pytest.raises(csv.Error, match="if it is a title, set skiprows=2; if it is the header, set restkey"):
+        read(tmp_path, "a, b\n\n1,2\n3,4\n")
+    assert read(tmp_path, "a, b\n\n1,2\n3,4\n", restkey="rest") == [
+        {"a": "1", "b": "2"},
+        {"a": "3", "b": "4"},
+    ]
+    assert read(tmp_path, "Staff, May\n\n" + CLEAN, skiprows=2) == ROWS
+    assert read(tmp_path, "Staff, May\n\n" + CLEAN.replace(",", ";")) == ROWS
 
 
 @pytest.mark.parametrize("delimiter", ",;\t|")
