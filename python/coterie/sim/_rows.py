@@ -49,7 +49,12 @@ class Row:
     node : int or None
         The process of the event; None for an event of the whole simulation.
     verb : str
-        The kind of event: an input ("receive"), an effect ("send"), or the start or end of a fault.
+        The kind of event:
+
+        - an input: "start", "receive", "expire", "request", "link" or "synced";
+        - an effect, which only a recording has: "send", "promise" (a message that leaves once the earlier records are
+          on the disk), "persist", "checkpoint", "set", "cancel", "answer" or "notify";
+        - "lost" for a message, "crash", "become" for a new role, and "begin" or "end" for a fault.
     peer : int or None
         The other process: the sender or the receiver of a message.
     fingerprint : str

@@ -5,6 +5,7 @@ The diagram, the terminal and the player all read a trace through it.
 
 from __future__ import annotations
 
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -96,6 +97,32 @@ class Timeline:
         else:
             name = name_of(value)
         return Flight(sender or 0, receiver or 0, value, name, row.at if row.verb == "promise" else None)
+
+
+def unsent_messages(columns: Columns) -> set[int]:
+    """Return the ids of the promises that have not left: they still wait for the disk, or did so at a crash."""
+    unsent: set[int] = set()
+    # For each process since its last crash: the numbers of its records, and how many of them each promise needs.
+    written: Counter[int] = Counter()
+    durable: Counter[int] = Counter()
+    promises: defaultdict[int, dict[int, int]] = defaultdict(dict)
+    verbs, nodes, times = columns["verb"], columns["node"], columns["at"]
+    for index, (verb, node) in enumerate(zip(verbs, nodes, strict=True)):
+        if verb in {"persist", "checkpoint"}:
+            written[node] += 1
+        elif verb == "promise" and (id := columns["message_id"][index]) is not None:
+            promises[node][id] = written[node]
+        elif verb == "synced":
+            # A sync that fails crashes its process at once. The fingerprint of a sync is its number of records.
+            after = slice(index + 1, index + 2)
+            if (verbs[after], nodes[after], times[after]) != (["crash"], [node], [times[index]]):
+                durable[node] = int(columns["fingerprint"][index], 16)
+        elif verb == "crash":
+            unsent.update(id for id, needed in promises.pop(node, {}).items() if needed > durable[node])
+            del written[node], durable[node]
+    return unsent | {
+        id for node in promises for id, needed in promises[node].items() if needed > durable[node]
+    }
 
 
 def _rows_of(columns: Columns) -> Iterator[Row]:

@@ -2,22 +2,25 @@
 
 from __future__ import annotations
 
+import functools
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from math import inf
 from os import PathLike
 from pathlib import Path
-from typing import Any, Literal, SupportsIndex
+from typing import Any, Literal, SupportsIndex, get_args
 
 from coterie._base.types import check_int
 from coterie.exceptions import ConfigError, UnknownNodeError
 from coterie.sim._diagram import drawing, story, terminal
 from coterie.sim._diagram.choice import choose
 from coterie.sim._rows import COLUMNS, FIELDS, MarkedStep, Row, VerbName
-from coterie.sim._timeline import Columns, Timeline
+from coterie.sim._timeline import Columns, Timeline, unsent_messages
 
 # Events with a lasting effect, such as a crash or a new role. A slice of a trace gets its initial state from them.
 _LASTING = frozenset({"start", "crash", "begin", "end", "become"})
+# Only a recording has rows with these verbs.
+_EFFECTS = frozenset({"send", "promise", "persist", "checkpoint", "set", "cancel", "answer", "notify"})
 
 
 class Trace(Sequence[Row]):
@@ -83,7 +86,8 @@ class Trace(Sequence[Row]):
         node : int, optional
             Only events of this process, and messages to it or from it.
         verb : str, optional
-            Only events of this kind.
+            Only events of this kind; :class:`Row` lists the verbs. "send" finds every message that was sent, so also
+            each "promise" whose wait for the disk has ended.
         start, end : float, optional
             Only events from `start` on and before `end`, in seconds.
         text : str, optional
@@ -93,19 +97,51 @@ class Trace(Sequence[Row]):
         -------
         Trace
             The matching rows, in the same order.
+
+        Raises
+        ------
+        ConfigError
+            There is no such verb, or it names an effect and the simulation was not recorded.
         """
         columns = self._columns
+        has_verb = self._has_verb(verb)
         matches = [
             index
             for index in range(len(self))
             if (node is None or node in {columns["node"][index], columns["peer"][index]})
-            and (verb is None or columns["verb"][index] == verb)
+            and has_verb[index]
             and start <= columns["at"][index] < end
             and text in columns["text"][index]
         ]
         violation = self._violation if self._violation is not None and self._violation[1] < end else None
         table = {name: [values[index] for index in matches] for name, values in columns.items()}
-        return Trace(table, before=self._before, violation=violation)
+        return self._part(table, violation)
+
+    def _has_verb(self, verb: str | None) -> list[bool]:
+        """Return whether each row matches a verb."""
+        verbs = self._columns["verb"]
+        if verb is not None and verb not in get_args(VerbName):
+            raise ConfigError(f"verb is {verb!r}; it must be one of {', '.join(get_args(VerbName))}")
+        if verb in _EFFECTS and _EFFECTS.isdisjoint(verbs):
+            inputs = zip(verbs, self._columns["text"], strict=True)
+            if any(it in {"receive", "request", "expire"} and not text for it, text in inputs):
+                raise ConfigError(
+                    f"only a recording has {verb!r} rows; create the simulation with record=True"
+                )
+        if verb == "send":
+            rows = zip(verbs, self._columns["message_id"], strict=True)
+            return [it in {"send", "promise"} and id not in self._unsent for it, id in rows]
+        return [verb in {None, it} for it in verbs]
+
+    @functools.cached_property
+    def _unsent(self) -> set[int]:
+        return unsent_messages(self._columns)
+
+    def _part(self, table: Columns, violation: MarkedStep | None) -> Trace:
+        part = Trace(table, before=self._before, violation=violation)
+        # A part may lack the rows that show whether a promise has left.
+        part._unsent = self._unsent
+        return part
 
     def plot(
         self,
@@ -185,12 +221,12 @@ class Trace(Sequence[Row]):
             table = {name: values[index] for name, values in self._columns.items()}
             # A violation belongs to the last row, so the slice keeps it only if the slice includes that row.
             is_end = len(self) - 1 in range(len(self))[index]
-            part = Trace(table, before=self._before, violation=self._violation if is_end else None)
+            part = self._part(table, self._violation if is_end else None)
             # Keep the crashes, roles and faults from before the slice. A diagram needs them for its initial state.
             verbs = self._columns["verb"][:first] if step > 0 else []
             lasting = [number for number, verb in enumerate(verbs) if verb in _LASTING]
             for name, values in self._columns.items():
-                part._before[name].extend(values[number] for number in lasting)
+                part._before[name].extend(values[number] for number in lasting)  # noqa: SLF001 - a Trace
             return part
         return Row(*[values[index] for values in self._columns.values()])
 
