@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 import sys
+import typing
 from pathlib import Path
 
 import pytest
 
+import coterie.aio
+import coterie.client
 from support.programs import output_of, read_program, run_python
 
 # Each of these modules takes longer to import than Coterie itself, and is needed only by some features.
@@ -138,3 +142,10 @@ def test_a_forked_child_has_the_modules_that_are_imported_late(situation: str) -
 def test_an_exit_handler_can_be_the_first_to_use_a_recipe() -> None:
     done = run_python("-c", read_program(__file__, "use_deferred_modules.py"), "exit")
     assert (done.stdout, done.stderr) == ("used\n", "")
+
+
+@pytest.mark.parametrize("module", [coterie.client, coterie.aio])
+def test_the_hints_of_methods_that_import_their_recipe_can_be_resolved(module: typing.Any) -> None:
+    methods = inspect.getmembers(module.Client, inspect.isfunction)
+    hints = {name: typing.get_type_hints(method) for name, method in methods if not name.startswith("_")}
+    assert hints["queue"]["return"] is module.WorkQueue

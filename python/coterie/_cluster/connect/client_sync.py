@@ -12,6 +12,7 @@ from datetime import timedelta
 from operator import methodcaller
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, Self, TypeVar, cast, overload
 
+import coterie._cluster.connect.recipes_sync as recipes
 from coterie._base import deferred, simulated
 from coterie._base.durations import in_seconds
 from coterie._base.exports import public
@@ -48,15 +49,10 @@ from coterie.exceptions import RequestError
 
 if TYPE_CHECKING:
     # A recipe is imported by the method that opens it, so that a program starts sooner.
-    from coterie._cluster.recipes.barriers_sync import ClusterBarrier
-    from coterie._cluster.recipes.caches.interface_sync import CachedFunction
-    from coterie._cluster.recipes.mirrors_sync import Mirror
     from coterie._cluster.recipes.objects.calls_sync import ObjectFollower
     from coterie._cluster.recipes.objects.objects_sync import SharedCounter
     from coterie._cluster.recipes.queues.consumers_sync import Siblings
-    from coterie._cluster.recipes.queues.queues_sync import WorkQueue
-    from coterie._cluster.recipes.rate_limits_sync import RateLimit
-    from coterie._cluster.recipes.services_sync import Service, ServiceFollower
+    from coterie._cluster.recipes.services_sync import ServiceFollower
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -390,7 +386,7 @@ class Client(BaseClient):
         """
         return Semaphore(self._core, name, permits, ttl, timeout, self._timeout)
 
-    def rate_limit(self, name: str, n: int, *, per: float | timedelta) -> RateLimit:
+    def rate_limit(self, name: str, n: int, *, per: float | timedelta) -> recipes.RateLimit:
         """Return a limit that lets at most `n` units pass in any `per` seconds, for each key, over all processes.
 
         Limits with the same `name` and `per` share their counts, and each compares them with its own `n`. A limit with
@@ -470,7 +466,7 @@ class Client(BaseClient):
         skips_recipes = is_prefix and bool(around_recipes(name, None, True))
         return Watch(self._core.watch(name, is_prefix, start, previous), skips_recipes=skips_recipes)
 
-    def mirror(self, prefix: Key) -> Mirror:
+    def mirror(self, prefix: Key) -> recipes.Mirror:
         """Return a read-only local copy of all keys that start with `prefix`. The copy stays up to date."""
         from coterie._cluster.recipes.mirror_views import MirrorView
         from coterie._cluster.recipes.mirrors_sync import Mirror
@@ -600,7 +596,7 @@ class Client(BaseClient):
         """
         return open_lease(KeyLease, self._core, ttl, self._timeout, outlasts_outages=outlasts_outages)
 
-    def service(self, name: str, *, ttl: float | timedelta = 10.0) -> Service:
+    def service(self, name: str, *, ttl: float | timedelta = 10.0) -> recipes.Service:
         """Return the addresses of the processes that offer a service. This process can register its own address.
 
         `ttl` is the number of seconds for which an address stays listed after its machine loses power or its
@@ -620,7 +616,7 @@ class Client(BaseClient):
         tries: int = 5,
         ttl: float | timedelta = 10.0,
         retry_delays: Iterable[float | timedelta] = (0, 0, 2, 8, 30, 120, 600),
-    ) -> WorkQueue:
+    ) -> recipes.WorkQueue:
         """Return a work queue for consumers in several processes.
 
         The client returns the same object for the same name and settings.
@@ -657,7 +653,7 @@ class Client(BaseClient):
                     at_fork(consumer, QueueConsumer._start_over, self._core)  # noqa: SLF001 - only for this hook
             return queue_of(consumer)
 
-    def barrier(self, name: str, parties: int, *, ttl: float | timedelta = 10.0) -> ClusterBarrier:
+    def barrier(self, name: str, parties: int, *, ttl: float | timedelta = 10.0) -> recipes.ClusterBarrier:
         """Return a barrier, at which processes wait until `parties` of them have arrived. `ttl` is as for `lock`."""
         from coterie._cluster.recipes.barriers_sync import ClusterBarrier
 
@@ -671,7 +667,7 @@ class Client(BaseClient):
         stale: float | timedelta = 0.0,
         budget: int | str = "64 MiB",
         ignore: Iterable[str] = (),
-    ) -> Callable[[Callable[_P, _T]], CachedFunction[_P, _T]]:
+    ) -> Callable[[Callable[_P, _T]], recipes.CachedFunction[_P, _T]]:
         """Return a decorator that caches a function's results for all processes.
 
         One process runs the function while the others wait for its result. If the function raises an
