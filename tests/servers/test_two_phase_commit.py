@@ -381,6 +381,38 @@ def test_nothing_is_prepared_while_an_early_intent_is_unconfirmed(
 
 
 @pytest.mark.usefixtures("short_blocks")
+def test_the_time_of_a_long_block_does_not_count_against_the_timeout_of_its_early_intent(
+    databases: tuple[Postgres, Postgres], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with coterie.Cluster(1, processes=True) as cluster, cluster.connect(timeout=20) as client:
+        with databases[0].connect() as one, databases[1].connect() as other:
+            move(client, one, other)
+            monkeypatch.setattr("coterie._cluster.recipes.transactions.intents_sync._EARLY_MAX", 0.01)
+            cluster.pause(0)
+            outage = threading.Timer(2.3, cluster.resume, [0])
+            outage.start()
+            try:
+                with coterie.transaction(client, one, other, timeout=2):
+                    one.execute("UPDATE accounts SET amount = 0")
+                    time.sleep(1.7)
+            finally:
+                outage.join()
+        assert [(database.amount(), database.prepared()) for database in databases] == [(0, 0), (101, 0)]
+
+
+@pytest.mark.usefixtures("short_blocks")
+def test_a_client_that_closes_after_a_failed_block_leaves_no_early_intent(
+    cluster: coterie.Cluster, client: coterie.client.Client, databases: tuple[Postgres, Postgres]
+) -> None:
+    with cluster.connect(timeout=20) as own, databases[0].connect() as one, databases[1].connect() as other:
+        move(own, one, other)
+        with contextlib.suppress(ZeroDivisionError), coterie.transaction(own, one, other) as transaction:
+            eventually(lambda: intent_of(transaction) in client.kv)
+            _ = 1 / 0
+    assert intent_of(transaction) not in client.kv
+
+
+@pytest.mark.usefixtures("short_blocks")
 @pytest.mark.parametrize("fails", [False, True])
 def test_an_early_intent_is_withdrawn_from_a_long_or_failed_block_and_stored_again_to_prepare(
     client: coterie.client.Client,

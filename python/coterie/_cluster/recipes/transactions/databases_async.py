@@ -682,6 +682,8 @@ class DatabaseTransaction:
             raised.add_note(note)
         if raised is not cause:
             raise raised
+        if self._grace.interruption is None:
+            await self._intent.withdraw()
 
     def _notes_on_rollback(self, raised: BaseException, *, is_left: bool) -> list[str]:
         notes = kept_changes(self._parts)

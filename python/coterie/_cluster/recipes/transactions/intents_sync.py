@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import threading
 import time
 
@@ -26,6 +27,7 @@ class Intent:
         self._is_early = False
         self._early_failure = Reply[Exception | None]()
         self._end_of_block = Reply[None]()
+        self._withdrawn = Reply[None]()
         # A flag that only one side gets: `store` to rely on the early write, or `_store_early` to give it up.
         self._claim = threading.Lock()
 
@@ -35,14 +37,26 @@ class Intent:
 
     def store(self) -> bool:
         """Wait until the intent is durable. Return whether the block was short enough for an early intent."""
-        is_short = time.monotonic() < self._begun + _EARLY_MAX
+        now = time.monotonic()
+        is_short = now < self._begun + _EARLY_MAX
         if self._is_early and self._claim.acquire(blocking=False):
             self._end_of_block.give(None)
             if (failure := self._early_failure.take(self._timeout + 1)) is not None:
-                raise failure
+                # The early write has spent some of its time during the block, which must not count.
+                left = now + self._timeout - time.monotonic()
+                if is_short or left <= 0:
+                    raise failure
+                self._kv.put(self._key, b"", timeout=left)
         else:
             self._kv.put(self._key, b"", timeout=self._timeout)
         return is_short
+
+    def withdraw(self) -> None:
+        """Withdraw an early intent instead of calling `store`. Wait briefly, because the client may close next."""
+        if self._is_early and not self._claim.locked():
+            self._end_of_block.give(None)
+            with contextlib.suppress(TimeoutError):
+                self._withdrawn.take(_EARLY_MAX)
 
     def _store_early(self) -> None:
         try:
@@ -52,10 +66,10 @@ class Intent:
             self._early_failure.give(error)
             return
         self._early_failure.give(None)
-        try:
+        with contextlib.suppress(TimeoutError):
             self._end_of_block.take(_EARLY_MAX)
-        except TimeoutError:
-            if self._claim.acquire(blocking=False):
-                # The condition keeps a delayed request from deleting the intent that `store` writes next.
-                withdrawal = self._kv.transaction().require(self._key, mod_revision=revision)
-                withdrawal.delete(self._key).commit(timeout=self._timeout)
+        if self._claim.acquire(blocking=False):
+            # The condition keeps a delayed request from deleting the intent that `store` writes next.
+            withdrawal = self._kv.transaction().require(self._key, mod_revision=revision)
+            withdrawal.delete(self._key).commit(timeout=self._timeout)
+            self._withdrawn.give(None)
