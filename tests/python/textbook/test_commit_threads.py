@@ -112,6 +112,69 @@ def test_the_error_resends_a_decision_until_each_participant_has_it_once(commit,
     assert len(set(twice.threads)) == 1
 
 
+@pytest.mark.parametrize("commit", [two_phase_commit, three_phase_commit])
+@pytest.mark.parametrize("timeout", [TIMEOUT, None])
+@pytest.mark.parametrize("word", ["commit", "abort"])
+def test_the_next_transaction_first_delivers_a_pending_decision_once(commit, timeout, word):
+    flaky = Hooked(**{word: fails(1)})
+    with pytest.raises(UndeliveredDecisionError) as caught:
+        commit(Coordinator(), [flaky, Participant(agrees=word == "commit")], timeout=timeout)
+    flaky.told.clear()
+    commit(Coordinator(), [Participant(agrees=word == "abort"), flaky], timeout=timeout)
+    caught.value.resend()
+    assert (flaky.told[:2], flaky.told.count(word), caught.value.participants) == ([word, "prepare"], 1, [])
+    assert flaky.threads[-len(flaky.told)] is flaky.threads[0]
+
+
+@pytest.mark.parametrize("name", [None, "a"])
+def test_no_transaction_begins_until_a_commit_is_delivered_even_if_its_error_is_dropped(name):
+    flaky = Hooked(commit=fails(2))
+    coordinator = SimpleNamespace(send=lambda _, word: flaky.receive(word), receive_all=lambda: "ready")
+    with contextlib.suppress(UndeliveredDecisionError):
+        two_phase_commit(coordinator, [name or flaky])
+    with pytest.raises(UnavailableError, match="has not begun"):
+        two_phase_commit(coordinator, [name or flaky])
+    assert two_phase_commit(coordinator, [name or flaky])
+    assert flaky.told == ["prepare", "commit"] * 2
+
+
+def test_transactions_abort_until_a_participant_that_may_be_prepared_has_its_abort():
+    flaky = Hooked(query=fails(1), abort=fails(3))
+    assert [three_phase_commit(Coordinator(), [flaky]) for _ in range(3)] == [False, False, True]
+    assert flaky.told == ["prepare", "abort", "prepare", "query", "commit"]
+
+
+def test_a_participant_that_refuses_and_has_nothing_to_undo_blocks_no_transaction():
+    participant = Hooked(prepare=fails(1), abort=lambda: 1 / 0)
+    assert [two_phase_commit(Coordinator(), [participant]) for _ in range(2)] == [False, True]
+
+
+def test_a_commit_that_ctrl_c_interrupts_is_completed_by_the_next_transaction():
+    def interrupt():
+        first.hooks.clear()
+        raise KeyboardInterrupt
+
+    first, second = Hooked(commit=interrupt), Participant()
+    with pytest.raises(KeyboardInterrupt):
+        two_phase_commit(Coordinator(), [first, second])
+    assert not two_phase_commit(Coordinator(), [first, second, Participant(agrees=False)])
+    assert first.told == second.told == ["prepare", "commit", "prepare", "abort"]
+
+
+@pytest.mark.slow
+def test_the_next_transaction_does_not_repeat_a_commit_that_is_still_running():
+    gate = threading.Event()
+    slow = Hooked(commit=lambda: gate.wait(TIMEOUT))
+    with pytest.raises(UndeliveredDecisionError):
+        two_phase_commit(Coordinator(), [slow], timeout=SHORT)
+    with pytest.raises(UnavailableError, match="has not begun"):
+        two_phase_commit(Coordinator(), [slow], timeout=SHORT)
+    gate.set()
+    slow.threads[0].join(TIMEOUT)
+    assert two_phase_commit(Coordinator(), [slow])
+    assert slow.told == ["prepare", "commit"] * 2
+
+
 def test_a_failed_abort_of_a_participant_that_has_refused_is_no_error():
     refusing = Hooked(abort=fails(1))
     refusing.agrees = False
@@ -119,12 +182,13 @@ def test_a_failed_abort_of_a_participant_that_has_refused_is_no_error():
     assert not three_phase_commit(Coordinator(), [Hooked(query=fails(1), abort=fails(1))])
 
 
-def test_the_thread_that_would_resend_ends_with_the_error(monkeypatch):
+def test_the_thread_that_would_resend_ends_with_the_participant(monkeypatch):
     monkeypatch.setattr(logging.getLogger("coterie.commit"), "disabled", True)  # a record keeps the traceback
     participant = Hooked(commit=lambda: 1 / 0)
     with contextlib.suppress(UndeliveredDecisionError):
         two_phase_commit(Coordinator(), [participant], timeout=TIMEOUT)
     thread = participant.threads[0]
+    del participant
     deadline = time.monotonic() + TIMEOUT
     while thread.is_alive() and time.monotonic() < deadline:
         gc.collect()

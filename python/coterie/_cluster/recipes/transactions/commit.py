@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import weakref
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
@@ -12,11 +11,14 @@ from typing import Any
 
 from coterie._base.durations import in_seconds
 from coterie._base.message_thread import MessageThread, wait_for_late_threads
+from coterie._base.pending_decisions import Decision, pending_for
 from coterie._coterie import TextbookCommit
-from coterie.exceptions import ConfigError, UndeliveredDecisionError
+from coterie.exceptions import ConfigError, UnavailableError, UndeliveredDecisionError
 
 # The answers that count as agreement.
 AGREED = frozenset({"ready", "yes"})
+# Participants of these types are names, which only their coordinator can resolve.
+_NAMES = (str, int)
 
 _log = logging.getLogger("coterie.commit")
 
@@ -52,8 +54,12 @@ def two_phase_commit(
     Raises
     ------
     UndeliveredDecisionError
-        Sending the decision to a participant failed; all others have it. Call the error's ``resend()`` before that
-        participant's next transaction. A failed "abort" is only logged if it had already refused or failed.
+        Sending the decision to a participant failed; all others have it. The error's ``resend()`` sends it again, and
+        so does that participant's next transaction, before it begins. A failed "abort" is only logged if the
+        participant had already refused or failed.
+    UnavailableError
+        This transaction has not begun, because an earlier "commit" still cannot be delivered. If an earlier "abort"
+        cannot, this transaction aborts, too.
 
     Notes
     -----
@@ -109,6 +115,8 @@ def three_phase_commit(
     ------
     UndeliveredDecisionError
         Sending the decision to a participant failed.
+    UnavailableError
+        This transaction has not begun, because an earlier "commit" still cannot be delivered.
 
     Examples
     --------
@@ -133,10 +141,11 @@ def _decide(
         return True
     messenger = _Messenger(coordinator, participants, timeout)
     with messenger.turn():
-        messenger.finish_earlier_commits()
+        refused = messenger.finish_earlier_commits()
         core = TextbookCommit(len(participants), three_phases)
         messages = core.begin()
-        refused: set[int] = set()
+        if refused:
+            messages = core.abort()
         while (committed := core.outcome()) is None:
             refused = messenger.ask(messages)
             if refused:
@@ -156,8 +165,8 @@ class _Messenger:
         self._participants = participants
         self._timeout = timeout
         self._threads: dict[Hashable, MessageThread] = {}
-        self._undelivered: dict[int, Exception] = {}
-        self._delivered: set[int] = set()
+        self._question = ""
+        self._decisions: dict[int, Decision] = {}
 
     @contextlib.contextmanager
     def turn(self) -> Iterator[None]:
@@ -168,56 +177,106 @@ class _Messenger:
             try:
                 yield
             finally:
-                # A decision is resent in the thread of "prepare", which may own the participant's connection.
-                needed = set(map(self._receiver, self._undelivered))
-                for receiver, thread in list(self._threads.items()):
-                    if receiver in needed and not thread.is_late:
-                        weakref.finalize(self, thread.close)
-                    else:
-                        self._threads.pop(receiver).close()
+                while self._threads:
+                    self._threads.popitem()[1].close()
 
-    def finish_earlier_commits(self) -> None:
-        """Keep this commit from including the work of an aborted one, whose "prepare" never returned."""
-        for position in range(len(self._participants)):
+    def finish_earlier_commits(self) -> set[int]:
+        """Deliver the decisions that participants lack, because they would apply this commit's to their earlier work.
+
+        Return the positions of those that still lack an "abort".
+        """
+        unfinished: set[int] = set()
+        for position, participant in enumerate(self._participants):
             if wait_for_late_threads(self._receiver(position), self._timeout):
-                self._send([(position, "abort")])
+                unfinished.update(self._send([(position, "abort")]))
+            for decision in pending_for(self._receiver(position)):
+                is_commit = decision.word == "commit"
+                # A "commit" that is only slow must not arrive twice.
+                is_slow = is_commit and decision.is_in_flight
+                error = None if is_slow else self._repeat(position, decision)
+                if decision.is_delivered:
+                    continue
+                if is_commit:
+                    raise UnavailableError(
+                        f'the transaction has not begun, because {participant!r} still lacks the "commit" of an '
+                        "earlier one; try again when it can be reached"
+                    ) from error
+                unfinished.add(position)
+                self._decisions[position] = decision  # one "abort" ends both transactions
+        return unfinished
 
     def ask(self, messages: list[tuple[int, str]]) -> set[int]:
         """Send a question, and return the positions that do not agree. -1 stands for answers that are missing."""
+        self._question = messages[0][1]
         if failed := self._send(messages):
             return set(failed)
         answers = self._answers()
         refused = {position for position, answer in enumerate(answers) if not _agrees(answer)}
         for position in refused:
-            _log.info("answer %d to %r is a refusal: %r", position + 1, messages[0][1], answers[position])
+            _log.info("answer %d to %r is a refusal: %r", position + 1, self._question, answers[position])
         return refused | {-1} if len(answers) < len(self._participants) else refused
 
-    def announce(self, messages: list[tuple[int, str]], committed: bool, refused: Iterable[int] = ()) -> None:
+    def announce(self, messages: list[tuple[int, str]], committed: bool, refused: set[int]) -> None:
         """Send the decision, and raise if a participant may still be waiting for it."""
-        self._undelivered = self._send(messages)
-        for position in refused:
-            self._undelivered.pop(position, None)
-        if self._undelivered:
-            uninformed = [self._participants[position] for position in self._undelivered]
+        for position, word in messages:
+            self._decisions.setdefault(position, Decision(self._receiver(position), word))
+        try:
+            failed = self._send(messages)
+        except BaseException:  # Ctrl-C
+            for position in self._decisions:
+                self._keep(position)
+            raise
+        for position, error in failed.items():
+            # One that has refused "prepare" may well raise at "abort", because it has nothing to undo.
+            if position not in refused or self._question == "query" or isinstance(error, OSError):
+                self._keep(position)
+        self._report(
+            {position: error for position, error in failed.items() if position not in refused}, committed
+        )
+
+    def _keep(self, position: int) -> None:
+        """Leave a decision for `resend`, or for the participant's next commit."""
+        decision = self._decisions[position]
+        thread = self._threads.get(decision.receiver)
+        if thread and not thread.is_late and decision.thread is None:
+            decision.thread = self._threads.pop(decision.receiver)
+        participant = self._participants[position]
+        decision.keep(self._coordinator if isinstance(participant, _NAMES) else participant)
+
+    def _report(self, failed: dict[int, Exception], committed: bool) -> None:
+        if failed:
+            uninformed = [self._participants[position] for position in failed]
             raise UndeliveredDecisionError(
                 f"the transaction is {'committed' if committed else 'aborted'}, but sending that decision to "
-                f"{', '.join(map(repr, uninformed))} failed; call resend() on this error before the next transaction",
+                f"{', '.join(map(repr, uninformed))} failed; call resend() on this error",
                 committed=committed,
                 participants=uninformed,
-                resend=partial(self._resend, committed),
-            ) from next(iter(self._undelivered.values()))
+                resend=partial(self._resend, list(failed), committed),
+            ) from next(iter(failed.values()))
 
-    def _resend(self, committed: bool) -> None:
+    def _resend(self, positions: list[int], committed: bool) -> None:
         with self.turn():
-            # A decision that was only slow must not arrive twice.
-            for position in self._undelivered:
-                wait_for_late_threads(self._receiver(position), self._timeout)
-            word = "commit" if committed else "abort"
-            self.announce([(p, word) for p in self._undelivered if p not in self._delivered], committed)
+            errors = {position: self._repeat(position, self._decisions[position]) for position in positions}
+        self._report({position: error for position, error in errors.items() if error is not None}, committed)
+
+    def _repeat(self, position: int, decision: Decision) -> Exception | None:
+        """Send a decision again unless it has arrived. Return the exception if that fails."""
+        with decision.lock:
+            if not decision.is_delivered:
+                wait_for_late_threads(decision.receiver, self._timeout)  # it may only be slow
+            try:
+                if not decision.is_delivered:
+                    decision.repeat(
+                        partial(self._coordinator.send, self._participants[position]), self._timeout
+                    )
+            except Exception as error:  # noqa: BLE001 - the others must still get the message
+                self._warn(position, decision.word, error)
+                return error
+        return None
 
     def _receiver(self, position: int) -> Hashable:
         participant = self._participants[position]
-        return (id(self._coordinator), participant) if isinstance(participant, str | int) else id(participant)
+        return (id(self._coordinator), participant) if isinstance(participant, _NAMES) else id(participant)
 
     def _send(self, messages: list[tuple[int, str]]) -> dict[int, Exception]:
         """Send all messages, even after errors. Return the exceptions, keyed by position."""
@@ -237,9 +296,12 @@ class _Messenger:
         return failed
 
     def _deliver(self, position: int, word: str) -> None:
-        self._delivered.discard(position)
-        self._coordinator.send(self._participants[position], word)
-        self._delivered.add(position)
+        send = partial(self._coordinator.send, self._participants[position])
+        decision = self._decisions.get(position)
+        if decision and decision.word == word:
+            decision.deliver(send)
+        else:
+            send(word)
 
     def _answers(self) -> list[object]:
         """Return all answers, also surplus ones. A missing answer is None, or makes the list too short."""
@@ -269,6 +331,8 @@ class _Messenger:
             self._deliver(position, "abort")
         except Exception as error:  # noqa: BLE001 - no caller waits for it
             self._warn(position, "abort", error)
+            if position in self._decisions:
+                self._keep(position)
 
     def _warn(self, position: int, word: str, error: Exception) -> None:
         """Log an exception with its traceback, because it may be a bug in the caller's classes."""
