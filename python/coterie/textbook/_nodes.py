@@ -52,7 +52,7 @@ class Node(Stoppable, Remembering):
     weight : float
         The node's weight in elections: the heaviest node becomes the leader.
     leader : Node or None
-        The leader among the nodes with which this node has exchanged weights.
+        The leader among the nodes with which this node has exchanged weights, or that of its :class:`Raft`.
     term : int
         The number of the election in which the leader was elected.
     votes : list
@@ -104,6 +104,7 @@ class Node(Stoppable, Remembering):
         self.running = True
         # The values that this node can pass on without a write, oldest first. The last one has the current version.
         self._held: list[object] = [self.data]
+        self._held_versions = [(0, 0)]
         self._known: list[Any] = [self]
         self._gossip_writer = _new_writer()
         self._gossip_version = (0, 0)
@@ -148,6 +149,7 @@ class Node(Stoppable, Remembering):
     def _hold(self, value: object) -> None:
         self.data = value
         self._held.append(value)
+        self._held_versions.append(self._gossip_version)
         self._has_restarted = False
 
     def _ignores(self, what: str) -> bool:
@@ -165,8 +167,8 @@ class Node(Stoppable, Remembering):
             The sender of the message. An object of another class needs only an ``id``. It has no versions, so its value
             is always the newer one.
         new_data : object
-            The value. If the sender has this value or had it before, the sender only passes on its current value,
-            with the version of the original write. Any other value is a new write of the sender.
+            The value. If the sender has this value or had it before, it is passed on with the version of the
+            original write. Any other value is a new write of the sender.
 
         Examples
         --------
@@ -181,33 +183,35 @@ class Node(Stoppable, Remembering):
         with self._guard, exchange_lock:
             if not is_running(other_node):
                 return
-            if isinstance(other_node, Node):
-                other_node._prepare_to_send(new_data)  # noqa: SLF001 - another object of this class
+            version = other_node._version_to_send(new_data) if isinstance(other_node, Node) else None  # noqa: SLF001 - another object of this class
             before = self.data
             if self.running:
-                self._receive(other_node, new_data)
+                self._receive(other_node, new_data, version)
             if not same(before, self.data):
                 print(f"Node {self.id} received new data from Node {sender}: {self.data}")
 
-    def _receive(self, sender: object, value: object) -> None:
-        if isinstance(sender, Node):
-            version = textbook_receive(self._gossip_version, sender._gossip_version)  # noqa: SLF001 - another object of this class
-            if version != self._gossip_version:
+    def _receive(self, sender: object, value: object, version: tuple[int, int] | None) -> None:
+        if version is not None:
+            if textbook_receive(self._gossip_version, version) != self._gossip_version:
                 self._gossip_version = version
-                self._hold(sender.data)
-            self._exchanges = noted(self._exchanges, sender, sender.data, self.data)
+                self._hold(value)
+            self._exchanges = noted(self._exchanges, sender, value, self.data)
         elif not same(self.data, value):
             self._write(value)
 
-    def _prepare_to_send(self, value: object) -> None:
-        """Give a version to a value that is sent for the first time."""
+    def _version_to_send(self, value: object) -> tuple[int, int]:
+        """Return the version that a value had at this node. One that is sent for the first time gets a new version."""
         if not same(self.data, self._held[-1]):  # `data` was assigned directly, or by `set_data`
             self._write(self.data)
         # Search the earlier values too, because a message may arrive after its sender has received a newer value.
-        if not any(same(value, held) for held in reversed(self._held)):
-            # A program that writes by sending may return to an earlier value, as in 1, 2, 1. So forget those values.
-            self._held.clear()
-            self._write(value)
+        for held, version in zip(reversed(self._held), reversed(self._held_versions), strict=True):
+            if same(value, held):
+                return version
+        # A program that writes by sending may return to an earlier value, as in 1, 2, 1. So forget those values.
+        self._held.clear()
+        self._held_versions.clear()
+        self._write(value)
+        return self._gossip_version
 
     def update_weight(self, new_weight: float) -> None:
         """Change the node's weight. If it is running, the nodes that it knows elect a leader again."""
@@ -329,6 +333,9 @@ class Node(Stoppable, Remembering):
         # The copy and the original may both write, and no two writes may have the same version.
         self._gossip_writer = _new_writer()
         self._held = list(state.get("_held", ()))
+        # Pickles of 0.10.0 have only the current version.
+        versions = [(0, 0)] * (len(self._held) - 1) + [state.get("_gossip_version", (0, 0))]
+        self._held_versions = list(state.get("_held_versions", versions))
         for name, kind in (("votes", Tally), ("requests", RequestTally)):
             if type(state.get(name)) in (list, kind):
                 setattr(self, name, kind(state[name]))

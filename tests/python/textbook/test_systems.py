@@ -277,13 +277,13 @@ def test_zero_is_a_threshold():
 # Gossip
 
 
-def test_a_late_message_brings_the_senders_newer_value_and_no_advice(capsys):
+def test_a_late_message_brings_the_value_that_it_carries(capsys):
     writer, relay, receiver = nodes_of(0, 0, 0)
     relay.receive_data(writer, "on")
     relay.receive_data(writer, "off")
     capsys.readouterr()
     receiver.receive_data(relay, "on")
-    assert capsys.readouterr().out == "Node 2 received new data from Node 1: off\n"
+    assert capsys.readouterr().out == "Node 2 received new data from Node 1: on\n"
 
 
 # Backups
