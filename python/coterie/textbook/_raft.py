@@ -28,7 +28,15 @@ from coterie.textbook._lists import ReadOnlyList
 from coterie.textbook._memory import recall
 from coterie.textbook._playing import Playable, names_of
 from coterie.textbook._raft_disks import TIMEOUT
-from coterie.textbook._raft_nodes import Follower, Leader, Observer, check_logs, is_observer, voters_among  # noqa: F401 - pickles of 0.3.0 name them here
+from coterie.textbook._raft_nodes import (  # noqa: F401 - pickles of 0.3.0 name them here
+    Follower,
+    Leader,
+    Observer,
+    announce_leader,
+    check_logs,
+    is_observer,
+    voters_among,
+)
 from coterie.textbook._values import keep_identity, snapshot
 
 __all__ = ["Raft", "raft"]
@@ -235,7 +243,9 @@ class Raft(Group, Uncopyable, Playable):
 
     @_in_turn
     def start(self) -> None:
-        """Let the members elect a leader, if there is none. Calls ``receive_start`` of each running member first.
+        """Let the members elect a leader, unless a majority can reach the current one.
+
+        Calls ``receive_start`` of each running member first.
 
         Raises
         ------
@@ -247,7 +257,7 @@ class Raft(Group, Uncopyable, Playable):
             # Before the simulation's first step, no member has a status yet.
             if self._world.steps == 0 or self._world.nodes[index + 1] is not None:
                 call_if_defined(self._lineup[index], "receive_start")
-        if not self._world.run_until(lambda world: world.leader is not None, TIMEOUT):
+        if not self._elect():
             raise UnavailableError(
                 f"no leader was elected within {TIMEOUT:.0f} simulated seconds: {self._majority_problem()}"
             )
@@ -256,6 +266,25 @@ class Raft(Group, Uncopyable, Playable):
                 call()
         else:
             self._announce("a leader is elected", self.leader)
+
+    def _elect(self) -> bool:
+        """Wait for a leader that a majority follows. Return whether there is one."""
+        if self._world.leader is None:
+            return self._world.run_until(lambda world: world.leader is not None, TIMEOUT)
+        # A leader that is cut off still believes that it leads. It answers a read only after a majority has confirmed it.
+        reads: dict[int, int] = {}
+
+        def is_confirmed(world: sim.World) -> bool:
+            if (leader := world.leader) is None:
+                return False
+            if leader not in reads:
+                reads[leader] = world.request(leader, requests.Read())
+            if (answer := world.answer(reads[leader])) is None:
+                return False
+            del reads[leader]
+            return answer.error is None
+
+        return self._world.run_until(is_confirmed, TIMEOUT)
 
     @_in_turn
     def vote(self, candidate: object) -> bool:
@@ -281,6 +310,8 @@ class Raft(Group, Uncopyable, Playable):
         """
         id = self._id(candidate)
         if id not in self._voters or id - 1 not in self._running():
+            return False
+        if self._world.leader is not None and not self._elect():
             return False
         leader = self._world.leader
         if leader is None:
@@ -368,8 +399,14 @@ class Raft(Group, Uncopyable, Playable):
             self._term = max(self._term, status.term)
             if status.leader is not None and self._announced.get(status.id) != status.term:
                 self._announced[status.id] = status.term
-                node, leader = self._lineup[status.id - 1], self._lineup[status.leader - 1]
-                yield node, functools.partial(call_if_defined, node, "receive_vote", leader)
+                yield (
+                    self._lineup[status.id - 1],
+                    functools.partial(self._send_vote, status.id, status.leader, status.term),
+                )
+
+    def _send_vote(self, id: int, leader: int, term: int) -> None:
+        if self._announced[id] == term:  # a leader that is sent again must not follow a later one
+            announce_leader(self._lineup[id - 1], self._lineup[leader - 1], term)
 
     def _logs(self) -> Iterator[Delivery]:
         """Yield ``receive_log`` for each member whose committed values have grown since the last call."""

@@ -6,8 +6,9 @@ from collections.abc import Sequence
 from typing import Any
 
 from coterie.exceptions import ConfigError
-from coterie.textbook._group import is_stopped
+from coterie.textbook._group import call_if_defined, is_stopped
 from coterie.textbook._memory import Remembering, recall, remember
+from coterie.textbook._nodes import Node
 from coterie.textbook._values import is_alike
 
 __all__ = ["Follower", "Leader", "Observer"]
@@ -92,6 +93,13 @@ class Observer(Follower):
     """
 
     role = "observer"
+
+
+def announce_leader(node: object, leader: object, term: int) -> None:
+    """Tell a node who leads. A `Node` also gets the term, as in an election by weight."""
+    if isinstance(node, Node) and not is_stopped(node):
+        node.term = term
+    call_if_defined(node, "receive_vote", leader)
 
 
 def is_observer(node: object) -> bool:

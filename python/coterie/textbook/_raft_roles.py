@@ -12,7 +12,7 @@ from coterie.raft import requests
 from coterie.textbook._group import FixedNodes, Uncopyable, call_if_defined, is_stopped
 from coterie.textbook._lists import ReadOnlyList
 from coterie.textbook._raft_machines import Machines, Sent, encode
-from coterie.textbook._raft_nodes import voters_among
+from coterie.textbook._raft_nodes import announce_leader, voters_among
 from coterie.textbook._values import keep_identity, snapshot
 
 __all__ = ["RaftFollower", "RaftLeader"]
@@ -141,7 +141,7 @@ class RaftLeader(_Role):
         # A node whose messages are all lost cannot know of the election.
         for member in sorted(self._reached - self._informed):
             self._informed.add(member)
-            call_if_defined(self._lineup[member], "receive_vote", self._lineup[self._candidate])
+            announce_leader(self._lineup[member], self._lineup[self._candidate], self._machine.status.term)
         if self._value is not None:
             propose = requests.Propose((encode(self._value),))
             # Clear the value, so that it is proposed only once.

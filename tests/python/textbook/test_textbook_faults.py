@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from random import Random
 from typing import Any
 
@@ -74,6 +75,15 @@ def test_late_and_repeated_messages_never_bring_an_old_value_back() -> None:
                 assert all(node.data >= old for node, old in zip(nodes, before, strict=True))
         gossip(nodes)
         assert [node.data for node in nodes] == [3] * 4
+
+
+def test_news_travels_one_hop_in_a_round_whose_messages_are_written_first() -> None:
+    nodes = nodes_of(5)
+    nodes[0].update_data("news")
+    for rounds in range(1, 5):
+        for sender, receiver, value in [(one, other, one.data) for one, other in itertools.pairwise(nodes)]:
+            receiver.receive_data(sender, value)
+        assert sum(node.data == "news" for node in nodes) == rounds + 1
 
 
 def test_a_sender_that_writes_by_sending_may_return_to_an_earlier_value() -> None:
@@ -279,6 +289,32 @@ def test_a_member_that_is_down_or_cut_off_hears_nothing_until_it_is_back(fault: 
     raft.append("y")
     assert all((node.leader, node.log) == (raft.leader, ["x", "y"]) for node in nodes)
     assert [node for node in nodes if node.role == "leader"] == [raft.leader]
+
+
+@pytest.mark.parametrize("fault", ["partition", "pause"])
+def test_start_replaces_a_leader_that_no_majority_reaches(fault: str) -> None:
+    nodes = nodes_of(5)
+    raft = textbook.Raft(nodes)
+    raft.start()
+    old = raft.leader
+    id = nodes.index(old) + 1
+    raft.world.partition([id]) if fault == "partition" else raft.world.pause(id)
+    raft.start()
+    assert raft.leader is not old
+    assert old.term == 1 < raft.current_term
+    assert all(
+        (node.leader, node.term) == (raft.leader, raft.current_term) for node in nodes if node is not old
+    )
+
+
+def test_a_leader_without_a_majority_is_not_confirmed() -> None:
+    raft = textbook.Raft("abc")
+    assert raft.vote("a")
+    raft.world.partition([1])
+    assert not raft.vote("a")
+    raft.crash("c" if raft.leader == "b" else "b")
+    with pytest.raises(coterie.UnavailableError, match="no leader was elected"):
+        raft.start()
 
 
 def test_the_log_and_the_term_outlive_a_crash_of_all_members() -> None:
