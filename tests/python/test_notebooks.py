@@ -14,6 +14,7 @@ GUIDES = {
     "bags": ["08_data"],
     "balancing": ["11_rings_and_balancers"],
     "learning": ["07_learning"],
+    "player": ["20_comparing_protocols"],
     "pool": ["05_pool"],
     "protocols": [
         "01_election",

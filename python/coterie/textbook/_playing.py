@@ -14,21 +14,26 @@ from coterie._base.durations import in_seconds
 from coterie._base.types import check_int
 from coterie._coterie import textbook_trace
 from coterie.exceptions import ConfigError, UnknownNodeError
-from coterie.sim import Fault, Faults, Player
+from coterie.raft import Node, requests
+from coterie.sim import Fault, Faults, Player, Trace, World
 from coterie.sim._faults import seed_of
 from coterie.sim._player import live as _live
+from coterie.sim._player.members import WorldNarrator
 from coterie.sim._player.narrator import Narrator
 from coterie.sim._player.player import MEMBERS_MAX
 from coterie.sim._player.reading import events_of
 from coterie.sim._player.recording import Event
 from coterie.sim._shrink import source
 from coterie.textbook import _narrators
+from coterie.textbook._experiments import Experiment, tabulate
 
-__all__ = ["play"]
+__all__ = ["Experiment", "play", "tabulate"]
 
 _T = TypeVar("_T")
 _Action = tuple[float, str, int] | tuple[float, str, int, object]
-_Name = Literal["paxos", "commit", "three-phase commit", "gossip", "election", "primary-backup", "ledger"]
+_Name = Literal[
+    "paxos", "raft", "commit", "three-phase commit", "gossip", "election", "primary-backup", "ledger"
+]
 
 #: How many calls of an object its player shows.
 CALLS_MAX = 200
@@ -42,23 +47,45 @@ class _Protocol(NamedTuple):
     actions: list[_Action]
     #: The verbs besides "crash" and "restart", each with the label of its button.
     verbs: dict[str, str]
+    #: The facts on which the nodes agree after a decision. The first one is the decision.
+    agreed: tuple[str, ...]
 
 
-_COMMIT = _Protocol(_narrators.CommitNarrator, 3, [(0.001, "request", 1)], {"request": "Commit"})
+_COMMIT = _Protocol(_narrators.CommitNarrator, 3, [(0.001, "request", 1)], {"request": "Commit"}, ("state",))
 _PROTOCOLS = {
-    "paxos": _Protocol(_narrators.PaxosNarrator, 3, [(0.001, "request", 1, "blue")], {"request": "Propose"}),
+    "paxos": _Protocol(
+        _narrators.PaxosNarrator, 3, [(0.001, "request", 1, "blue")], {"request": "Propose"}, ("chosen",)
+    ),
+    "raft": _Protocol(
+        lambda names: WorldNarrator(names, {}),
+        3,
+        [(0.5, "request", 1, "blue")],
+        {"request": "Append"},
+        ("entry",),
+    ),
     "commit": _COMMIT,
     "three-phase commit": _COMMIT,
-    "gossip": _Protocol(_narrators.GossipNarrator, 6, [(0.001, "request", 1, "blue")], {"request": "Write"}),
-    "election": _Protocol(_narrators.ElectionNarrator, 3, [], {"request": "Set weight"}),
+    "gossip": _Protocol(
+        _narrators.GossipNarrator,
+        6,
+        [(0.001, "request", 1, "blue")],
+        {"request": "Write"},
+        ("value", "version"),
+    ),
+    "election": _Protocol(_narrators.ElectionNarrator, 3, [], {"request": "Set weight"}, ("leader", "term")),
     "primary-backup": _Protocol(
         _narrators.ReplicationNarrator,
         3,
         [(0.001, "promote", 1), (0.01, "request", 1, "blue")],
         {"request": "Write", "promote": "Promote"},
+        ("value",),
     ),
     "ledger": _Protocol(
-        _narrators.LedgerNarrator, 4, [(0.001, "request", 1, "blue")], {"request": "Append", "lie": "Lie"}
+        _narrators.LedgerNarrator,
+        4,
+        [(0.001, "request", 1, "blue")],
+        {"request": "Append", "lie": "Lie"},
+        ("entry", "committed"),
     ),
 }
 
@@ -73,7 +100,7 @@ def play(
     faults: Iterable[Fault] = (),
     seconds: float | timedelta = 2.0,
     live: Literal[False] = False,
-) -> Player: ...
+) -> Experiment: ...
 @overload
 def play(
     protocol: _Name,
@@ -95,13 +122,15 @@ def play(
     seconds: float | timedelta = 2.0,
     live: bool = False,
 ) -> Any:
-    """Simulate a protocol with your own requests and faults, and animate it. Each message takes a millisecond.
+    """Simulate a protocol with your own requests and faults, and animate and measure it.
+
+    Each message takes a millisecond, and each write to a disk a tenth of that.
 
     Parameters
     ----------
-    protocol : {"paxos", "commit", "three-phase commit", "gossip", "election", "primary-backup", "ledger"}
+    protocol : {"paxos", "raft", "commit", "three-phase commit", "gossip", "election", "primary-backup", "ledger"}
         The protocol. "commit" is two-phase commit; in both kinds of commit, node 1 is the coordinator. In the election,
-        each node's weight is its number at first. For Raft, see :meth:`Raft.play`.
+        each node's weight is its number at first.
     nodes : int, optional
         The number of nodes, from 2 to 32; by default 3, 4 for a ledger, and 6 for gossip.
     seed : int, default 0
@@ -111,7 +140,8 @@ def play(
         "promote" (makes the node the primary) or "lie" (in a ledger); or ``(seconds, "request", node, value)``. A
         request proposes, writes or appends ``str(value)``, or sets the node's weight. A request to commit needs no
         value. By default node 1 gets one request, except in the election. In primary-backup, it is promoted
-        first; your own actions must promote a node, too.
+        first; your own actions must promote a node, too. In Raft, a request goes to the leader that the node knows,
+        and is refused if there is none; the default request comes at 0.5 s.
     faults : iterable of coterie.sim.Fault, optional
         Partitions, lost messages and other faults.
     seconds : float or timedelta, default 2.0
@@ -121,8 +151,9 @@ def play(
 
     Returns
     -------
-    coterie.sim.Player or widget
-        The player. A notebook displays it, ``print`` lists its key events, and ``save`` writes it as a page.
+    Experiment or widget
+        The player, with the run's messages, decision and final states. A notebook displays it, ``print`` lists its key
+        events, and ``save`` writes it as a page.
 
     Raises
     ------
@@ -137,14 +168,11 @@ def play(
 
     >>> from coterie import textbook
     >>> player = textbook.play("commit", actions=[(0.001, "request", 1), (0.002, "crash", 1)])
-    >>> "is blocked" in str(player)
-    True
+    >>> player.decision, player.states["n2"]["state"]
+    (None, 'blocked')
     """
     if protocol not in _PROTOCOLS:
-        raise ConfigError(
-            f"protocol is {protocol!r}; it must be one of {', '.join(map(repr, _PROTOCOLS))}. "
-            "For Raft, use textbook.Raft.play or sim.World.play"
-        )
+        raise ConfigError(f"protocol is {protocol!r}; it must be one of {', '.join(map(repr, _PROTOCOLS))}")
     definition = _PROTOCOLS[protocol]
     count = definition.nodes if nodes is None else nodes
     check_int("nodes", count, 2, MEMBERS_MAX)
@@ -174,7 +202,7 @@ def _call(action: _Action, protocol: str, nodes: int) -> _live.Call:
     )
 
 
-def _run(protocol: str, nodes: int, seed: int, plan: _live.Plan) -> tuple[Player, str]:
+def _run(protocol: str, nodes: int, seed: int, plan: _live.Plan) -> tuple[Experiment, str]:
     """Simulate a plan. Return its player, and code that replays it."""
     if not (isinstance(plan.seconds, int | float) and 0 < plan.seconds <= _SECONDS_MAX):
         raise ConfigError(f"seconds is {plan.seconds!r}; it must be above 0 and at most {_SECONDS_MAX}")
@@ -193,7 +221,11 @@ def _run(protocol: str, nodes: int, seed: int, plan: _live.Plan) -> tuple[Player
             and not (value.isascii() and value.isdigit() and len(value) < 19)
         ):
             raise ConfigError(f"the weight is {value!r}; it must be a whole number from 0 to 10**18 - 1")
-    trace: Any = textbook_trace(protocol, nodes, seed, (tuple(plan.faults), script, plan.seconds))
+    trace: Any = (
+        _raft_trace(nodes, seed, plan, script)
+        if protocol == "raft"
+        else textbook_trace(protocol, nodes, seed, (tuple(plan.faults), script, plan.seconds))
+    )
     names = [f"n{node}" for node in range(1, nodes + 1)]
     events = events_of(trace, _PROTOCOLS[protocol].narrator(names), plan.seconds)
     _mark_liars(events, [(at, names[node - 1]) for at, verb, node, _ in script if verb == "lie"])
@@ -202,7 +234,26 @@ def _run(protocol: str, nodes: int, seed: int, plan: _live.Plan) -> tuple[Player
     code = "".join(
         ["from coterie import sim, textbook\n\ntextbook.play(\n", *(f"    {it},\n" for it in settings), ")"]
     )
-    return Player(names, events), code
+    asked = [at for at, verb, _, _ in script if verb == "request"]
+    return Experiment(protocol, seed, trace, events, _PROTOCOLS[protocol].agreed, asked), code
+
+
+def _raft_trace(
+    nodes: int, seed: int, plan: _live.Plan, script: Iterable[tuple[float, str, int, str]]
+) -> Trace:
+    """Run Raft on the network and the disks that the other protocols get."""
+    world = World(
+        Node, members=nodes, seed=seed, faults=plan.faults, record=True, latency=(1e-3, 0), sync=(1e-4, 0)
+    )
+    for at, verb, node, value in script:
+        world.run(max(at - world.now, 0))
+        if verb == "request":
+            status = world.nodes.get(node)
+            world.request((status and status.leader) or node, requests.Propose((value.encode(),)))
+        else:
+            getattr(world, verb)(node)
+    world.run(max(plan.seconds - world.now, 0))
+    return world.trace
 
 
 class Playable:

@@ -143,7 +143,6 @@ def test_the_code_of_a_live_player_replays_its_clicks(protocol: str, verb: str) 
     ("protocol", "settings", "problem"),
     [
         ("2pc", {}, "it must be one of"),
-        ("raft", {}, r"Raft\.play"),
         ("paxos", {"nodes": 1}, "nodes"),
         ("paxos", {"seconds": 1e9}, "at most 60"),
         ("paxos", {"actions": [(0, "lie", 1)]}, "not an action"),
