@@ -418,7 +418,6 @@ def with_one_call(table):
 def test_models_and_single_calls_stay_atomic(add, summaries):
     actors(seeds=10, faults=[])(check_count)(add, Table)
     assert ": all " in summaries[0]
-    assert ("ran in one piece" in summaries[0] and "Table.add" in summaries[0]) == (add is through_model)
 
 
 @pytest.mark.slow
@@ -449,6 +448,84 @@ def test_a_race_between_the_threads_of_one_actor_is_found():
         world.run()
 
     assert_replays(test)
+
+
+class Tally(Table):
+    def add_in_one_statement(self):
+        self.update(count=self.get("count") + 1)
+
+    def add_beside_a_thread(self):
+        thread = threading.Thread(target=self.add)
+        thread.start()
+        self.add()
+        thread.join()
+
+    def add_with_a_gap(self):
+        self["count"] = None
+        self["count"] = 2
+
+    def read(self):
+        assert self["count"] is not None
+
+    def read_beside_a_thread(self):
+        thread = threading.Thread(target=self.add_with_a_gap)
+        thread.start()
+        self.read()
+        thread.join()
+
+
+def in_two_threads(first, second):
+    with ThreadPoolExecutor(2) as threads:
+        for future in [threads.submit(first), threads.submit(second)]:
+            future.result()
+
+
+THREAD_RACES = {
+    "method": lambda tally: in_two_threads(tally.add, tally.add),
+    "below a function": lambda tally: in_two_threads(*[functools.partial(through_model, tally)] * 2),
+    "one statement": lambda tally: in_two_threads(tally.add_in_one_statement, tally.add_in_one_statement),
+    "main thread": lambda tally: tally.add_beside_a_thread(),
+    "reader first": lambda tally: in_two_threads(tally.read, tally.add_with_a_gap),
+    "main thread reads": lambda tally: tally.read_beside_a_thread(),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("race", THREAD_RACES.values(), ids=THREAD_RACES)
+def test_the_threads_of_one_actor_switch_inside_methods(race):
+    def serve():
+        tally = Tally(count=0)
+        race(tally)
+        assert tally["count"] == 2
+
+    @actors(seeds=12, faults=[], shrink=0)
+    def test(world):
+        world.start(serve)
+        world.run()
+
+    report = assert_replays(test)
+    assert "Tally was interrupted because its actor has several threads" in report
+
+
+@pytest.mark.slow
+def test_a_thread_that_spins_inside_a_method_lets_its_sibling_go_on():
+    class Flag:
+        is_set = False
+
+        def set(self):
+            self.is_set = True
+
+        def wait(self):
+            while not self.is_set:
+                pass
+
+    @actors(seeds=[0], faults=[])
+    def test(world):
+        flag = Flag()
+        world.start(in_two_threads, flag.set, flag.wait, name="server")
+        world.run()
+
+    replay(test, seed=0, faults=[ActorFault("switch", "server/2", step=1, part=1, turns=100)])
 
 
 @pytest.mark.slow

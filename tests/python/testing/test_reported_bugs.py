@@ -59,8 +59,8 @@ class Bank:
         self.balance = balance + 1
 
 
-@testing.actors(seeds=40, faults=[])
-def test_a_model_that_a_thread_runs_stays_atomic(world):
+@testing.actors(seeds=40, faults=[], atomic=[Bank])
+def test_a_named_model_that_a_thread_runs_stays_atomic(world):
     def pay(bank):
         with ThreadPoolExecutor() as threads:
             threads.submit(bank.deposit)

@@ -39,7 +39,7 @@ def stock():
     return Stock()
 
 
-@actors(seeds=30, faults=[])
+@actors(seeds=40, faults=[])
 def test_a_lock_from_a_fixture_guards_the_stock(world, stock):
     stock.left = 2
     stock.sold.clear()
@@ -67,7 +67,7 @@ class Cache:
                 self.entries.popitem(last=False)
 
 
-@actors(seeds=40, faults=[])
+@actors(seeds=80, faults=[])
 def test_a_cache_evicts_under_a_reentrant_lock(world):
     server = world.start(in_pool, Cache().square, [2, 3, 2])
     world.run()
@@ -113,7 +113,7 @@ class Tickets:
             self.served += 1
 
 
-@actors(seeds=40, faults=[])
+@actors(seeds=80, faults=[])
 def test_single_operations_need_no_lock(world):
     tickets = Tickets()
     world.start(in_pool, tickets.serve, [1, 2])
@@ -175,7 +175,7 @@ class Connections:
             self.changed.notify()
 
 
-@actors(seeds=40, faults=[])
+@actors(seeds=80, faults=[])
 def test_a_connection_has_one_user_and_no_wait_times_out(world):
     world.start(in_pool, Connections().use, ["ann", "bob"])
     world.run()

@@ -10,7 +10,7 @@ import logging
 import sys
 from collections import Counter
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import Any, overload
 
@@ -39,8 +39,6 @@ _FIRST_SEEDS = 100
 _FIRST_STEPS = 40_000
 # For each this many seeds, the systematic search may add a combination.
 _SEEDS_PER_COMBINATION = 5
-# The summary names at most this many functions that ran in one piece.
-_NAMES_MAX = 5
 _LEFT_STATE = (
     "Cause: the first run passed and the same run then failed, so it has left something in a fixture, a module or a "
     "database, which setup= or world.reset_database would renew."
@@ -97,7 +95,7 @@ def actors(
     shrink
         The time limit for shrinking a failure, in seconds. 0 turns shrinking off.
     interruptible
-        The names of packages or modules whose code can be interrupted at each statement, whoever calls it.
+        The names of packages or modules in which any fault or switch can come at each statement, whoever calls them.
     setup
         Functions or pytest fixtures that run before the test in each run. They may take ``world``, fixtures, and earlier
         set-ups, and may ``yield``. The test gets the value of one in the parameter with its name.
@@ -106,7 +104,7 @@ def actors(
         such as one in a database.
     atomic
         Classes, functions, and names of packages or modules that model other systems. They run without interruption,
-        even if they use a database.
+        even if they use a database, or if several threads of one actor call them.
     accept
         Reasons for which the test may prove nothing and still pass, such as ``"database-clock"``. The error names them.
 
@@ -116,6 +114,10 @@ def actors(
     functions that it names, and the methods of its own class, including inherited ones. So can the static and class
     methods of another class, unless that class has class variables. The test itself is never interrupted, so a
     function does not become a helper by being defined there.
+
+    **Threads.** The threads of one actor can also switch before any other statement of your code, and between the
+    calls of a statement. No other actor runs, and no fault strikes, until the interrupted function has gone on.
+    Finalizers, and functions that Coterie or `logging` calls back, are not interrupted in this way.
 
     **Long leases.** A pause or an outage can outlast a `ttl` of up to a fifth of `seconds`, by default two minutes.
     It makes a lock with a longer `ttl` expire early instead. A pause does the same to an expiring key that an actor
@@ -197,7 +199,6 @@ class _Progress:
     counts: Counter[str] = field(default_factory=Counter)
     #: How many single faults and switches there are; None without a systematic search.
     singles: int | None = None
-    atomic_functions: dict[str, None] = field(default_factory=dict)
     #: In seconds; 0 if there was none.
     longest_pause: float = 0.0
 
@@ -217,9 +218,6 @@ class _Progress:
             text = f"incomplete: {tried}, {rest}; raise seeds= to {self.singles}"
         if self.longest_pause:
             text += f"; the longest pause was {self.longest_pause:g} s (see pause=)"
-        if names := [*self.atomic_functions]:
-            more = f" and {len(names) - _NAMES_MAX} more" if len(names) > _NAMES_MAX else ""
-            text += f"; ran in one piece, unless interruptible= names their modules: {', '.join(names[:_NAMES_MAX])}{more}"
         return text
 
 
@@ -288,6 +286,12 @@ class _ActorTest:
             recordings.append(self._recording_of(run, leader))
             if not leader:
                 orders += leaders_of(recordings[0])
+        for thread, switches in leaders_of(_by_thread(recordings[0])):
+            run = self._runner.run(seed, functools.partial(FixedPlan, switches), effects=Effects)
+            yield run, f"without faults, with {thread} first"
+            recording = self._recording_of(run, thread.partition("/")[0])
+            if points := [it for it in recording.effects if it.step.is_atomic and it.step.thread == thread]:
+                recordings.append(recording._replace(points=points))
         trials = trials_of(recordings, self._kinds, self._pause)
         self._progress.singles = len(trials)
         for number, (switches, fault, _) in enumerate(trials[:limit], 1):
@@ -305,7 +309,6 @@ class _ActorTest:
     def _recording_of(self, run: Run, leader: str) -> Recording:
         effects: Any = run.effects
         simulation = run.simulation
-        self._progress.atomic_functions |= effects.atomic_functions
         return Recording(
             simulation.faults,
             leader,
@@ -445,15 +448,31 @@ class _ActorTest:
         return cause_of(rows, is_endless=run.is_endless, foreign_wait=run.foreign_wait)
 
 
+def _by_thread(plain: Recording) -> Recording:
+    """Keep the actors that have several threads, and treat each thread as an actor, so that each can go first."""
+    threaded = {point.actor for point in plain.points if point.step.thread != point.actor}
+    # A main thread cannot be held back before it has started the others.
+    kept = (
+        it for it in plain.points if it.actor in threaded and (it.has_rival or it.step.thread != it.actor)
+    )
+    points = [replace(point, actor=point.step.thread) for point in kept]
+    # A pool's thread is held back only once it has taken its work. One that has got none gets some if it goes first.
+    for point in points:
+        point.is_effect &= point.step.action != "start"
+    for last in {point.actor: point for point in points}.values():
+        last.is_effect = True
+    return plain._replace(points=points)
+
+
 def _failed(run: Run) -> Failed:
     return Failed(run.simulation.faults, run.simulation.thread_steps)
 
 
 def _account(run: Run, rows: list[report.Row]) -> list[str]:
     remedies = [
-        f"{name} was interrupted because it uses a database. If it is a model of another system, name it: "
+        f"{name} was interrupted because {reason}. If it is a model of another system, name it: "
         f"actors(atomic=[{name}]). If it is your application's own code, that would hide the bug."
-        for name in run.simulation.interrupted_by_database
+        for name, reason in run.simulation.interrupted_models.items()
     ]
     return [*report.story(rows), *(["at the failure:", *run.waits] if run.waits else []), *remedies]
 

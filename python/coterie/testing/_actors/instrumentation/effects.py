@@ -96,8 +96,6 @@ class _Position:
     #: Whether that statement uses something shared, and whether one of its calls has done so already.
     is_shared: bool = False
     has_acted: bool = False
-    #: How often atomic functions have used something shared since the latest point.
-    atomic_uses: int = 0
 
 
 class Effects:
@@ -105,8 +103,6 @@ class Effects:
 
     def __init__(self, simulation: Simulation, *, notes_values: bool = False) -> None:
         self.points: list[Point] = []
-        #: The functions that have used shared objects several times, without a point in between.
-        self.atomic_functions: dict[str, None] = {}
         #: The shared objects that statements may have changed, by their ids, each with the first such statement.
         self.written: dict[int, Site | None] = {}
         self._simulation = simulation
@@ -125,12 +121,13 @@ class Effects:
         self.points.append(point)
         self._changed += self._changing
         self._changing.clear()
+        if step.is_atomic:
+            return  # for faults and other actors, its effects belong to the point before the atomic code
         position = self._positions.get(thread)
         if position is None or step.action == "before":
             self._positions[thread] = _Position(point, point)
             return
         position.point = point
-        position.atomic_uses = 0
         position.has_acted |= point.is_effect
         # The statement may store the answer of its request.
         point.is_effect |= step.action == "after" and position.is_shared
@@ -139,12 +136,23 @@ class Effects:
         """Count the arguments of a thread's outermost function as shared, and the outer variables that it uses."""
         self._share(frame.f_locals.values())
 
+    def on_atomic_part(self, thread: Thread, frame: FrameType, expressions: Iterable[ast.AST]) -> None:
+        """Note what atomic code is about to use after a thread's latest point."""
+        variables = frame.f_locals
+        paths = (path for expression in expressions for path in paths_in(expression))
+        accesses = filter(None, (access_of(path, frame, variables) for path in paths))
+        # An object that the actor has created counts as shared only once another thread has begun to use it.
+        used = [it for it in accesses if it.path.variable == "self" or self._is_shared(it, frame)]
+        point = next(it for it in reversed(self.points) if it.step.thread == thread.name)
+        point.is_effect |= bool(used)
+        point.may_write |= any(access.may_write for access in used)
+
     def on_statement(
-        self, thread: Thread, frame: FrameType, statement: Statement, atomic: FrameType | None
+        self, thread: Thread, frame: FrameType, statement: Statement, *, is_atomic: bool
     ) -> None:
-        """Note what a statement is about to use. It may be part of a function that runs in one piece, in `atomic`."""
+        """Note what a statement is about to use. It may be part of a function that runs in one piece."""
         position = self._positions[thread]
-        is_own = position.point is position.statement and position.event is None and atomic is None
+        is_own = position.point is position.statement and position.event is None and not is_atomic
         if is_own and (event := self._simulation.events[-1:]) and event[0].kind in ("statement", "part"):
             position.event = event[0]
             position.event.is_harmless = not position.point.is_effect
@@ -158,11 +166,6 @@ class Effects:
             return
         position.is_shared |= is_own
         self._mark(position, may_write=any(access.may_write for access in accesses), is_call=not is_own)
-        if atomic is not None:
-            position.atomic_uses += max(sum(access.path.is_called for access in accesses), 1)
-            if position.atomic_uses > 1 and not self._simulation.models.are_running():
-                name = f"{atomic.f_globals.get('__name__')}.{atomic.f_code.co_qualname}"
-                self.atomic_functions[name] = None
         site = Site(frame.f_code.co_filename, statement.line)
         for access in accesses:
             if access.may_write:

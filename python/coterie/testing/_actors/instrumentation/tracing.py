@@ -2,12 +2,13 @@
 
 They lie before each statement of an interruptible function, and before each call in a statement that makes several.
 Interruptible are the functions of actors, tasks and threads, those that use a client or a database or that sleep, the helpers
-of all these, and the packages that the test names. Other functions run in one piece, with all that they call, so that
-a test's model of a service is as atomic as the service.
+of all these, and the packages that the test names. Other functions are atomic for faults and for other actors, with all that
+they call, so that a test's model of a service is as atomic as the service. The threads of one actor switch there, too.
 """
 
 from __future__ import annotations
 
+import ast
 import functools
 import inspect
 import sys
@@ -28,6 +29,8 @@ from coterie.testing._actors.simulator.statements import Statement, calls_of, st
 
 # These modules call the user's code while they hold a real lock, at which another actor would be stuck.
 _LOCKING = frozenset({"logging", "importlib._bootstrap"})
+# Under a real lock (in Python 3.11), or at moments that differ between runs, these functions run the user's code.
+_UNSWITCHABLE = ("__del__", "finalize.__call__", *["cached_property.__get__"] * (sys.version_info < (3, 12)))
 # These modules call the function of a thread.
 _THREADS = frozenset({"threading", "concurrent.futures.thread"})
 # A function has at most this many decorators.
@@ -50,7 +53,7 @@ class Packages:
 
 
 class Tracer:
-    """Follows the application's code in one run. With `effects`, it also follows what runs in one piece."""
+    """Follows the application's code in one run. With `effects`, it also notes what each statement uses."""
 
     def __init__(self, simulation: Simulation, packages: Packages, effects: Effects | None = None) -> None:
         self._simulation = simulation
@@ -87,13 +90,14 @@ class Tracer:
                 self._database_users.add(id(caller.f_code))
                 self.add_frame(thread, caller)
 
-    def database_user(self) -> str:
-        """Name the class or function in which the calling thread is, if only its database makes it interruptible."""
-        for frame in callers(inspect.currentframe()) if self._database_users else ():
-            if id(frame.f_code) in self._database_users:
+    def possible_models(self, step: Step) -> dict[str, str]:
+        """Name the class or function that a fault interrupts now, with the reason, if it may be a model."""
+        for frame in callers(inspect.currentframe()) if self._database_users or step.is_atomic else ():
+            if is_written_by_user(frame) if step.is_atomic else id(frame.f_code) in self._database_users:
                 own_class = _class_of_method(frame)
-                return frame.f_code.co_name if own_class is None else own_class.__name__
-        return ""
+                name = frame.f_code.co_name if own_class is None else own_class.__name__
+                return {name: "its actor has several threads" if step.is_atomic else "it uses a database"}
+        return {}
 
     def on_atomic_effect(self, thread: Thread, action: str) -> None:
         """Note that code which the test has named as atomic has an effect."""
@@ -109,7 +113,7 @@ class Tracer:
             self._add(thread, [frame.f_code])
         if self._is_named(thread, frame):
             self._follow(thread, frame)
-        elif self._effects is not None:
+        else:
             _trace(frame)
         if self._effects is not None and not any(map(self._packages.is_application, callers(frame.f_back))):
             self._effects.share_arguments(frame)
@@ -145,6 +149,34 @@ class Tracer:
                 return False
         return True
 
+    def _can_switch_threads(self, thread: Thread, frame: FrameType) -> bool:
+        if not self._simulation.scheduler.has_busy_sibling(thread) or self._simulation.models.are_running():
+            return False
+        is_atomic = True
+        for caller in callers(frame):
+            module = str(caller.f_globals.get("__name__"))
+            if module in _LOCKING or caller.f_code.co_qualname.endswith(_UNSWITCHABLE):
+                return False
+            # Coterie may be in the middle of a request when it calls back, as for a method of a shared object.
+            if is_atomic and module.startswith("coterie.") and not module.startswith("coterie.testing."):
+                return False
+            is_atomic = is_atomic and not self._is_named(thread, caller)
+        return True
+
+    def _part(
+        self, thread: Thread, frame: FrameType, line: int, action: str, following: Iterable[ast.AST]
+    ) -> bool:
+        """Pass a moment before the `following` expressions, and return whether any fault could strike there."""
+        __tracebackhide__ = True
+        if self._can_interrupt(thread, frame):
+            self._simulation.part(thread, Site(frame.f_code.co_filename, line), action)
+            return True
+        if self._can_switch_threads(thread, frame):
+            self._simulation.part(thread, Site(frame.f_code.co_filename, line), action, is_atomic=True)
+            if self._effects is not None:
+                self._effects.on_atomic_part(thread, frame, following)
+        return False
+
     def on_line(self, thread: Thread, frame: FrameType, *, is_step: bool) -> None:
         """Note that a line begins, which may have been a step."""
         __tracebackhide__ = True
@@ -155,42 +187,32 @@ class Tracer:
         self._statements[id(frame)] = statement
         # Lambdas and comprehensions have no statements.
         is_function = code.co_name.isidentifier()
-        is_part = not is_step and is_function and statement.is_active and self._can_interrupt(thread, frame)
-        if is_part:
-            site = Site(code.co_filename, statement.line)
-            self._simulation.part(thread, site, "before")
-            if statement.is_step:
-                self._simulation.record(thread.name, "part", site)
+        is_between_steps = not is_step and is_function and statement.is_active
+        is_part = is_between_steps and self._part(
+            thread, frame, statement.line, "before", statement.expressions
+        )
+        if is_part and statement.is_step:
+            self._simulation.record(thread.name, "part", Site(code.co_filename, statement.line))
         if self._effects is not None:
-            is_atomic = is_function and statement.is_active and not (is_step or is_part)
-            atomic = self._outermost_atomic(thread, frame) if is_atomic else None
-            self._effects.on_statement(thread, frame, statement, atomic)
-
-    def _outermost_atomic(self, thread: Thread, frame: FrameType) -> FrameType:
-        """Return the frame of the function that makes another one run in one piece, or else that one."""
-        atomic = (it for it in callers(frame) if self._is_atomic(thread, it))
-        return [frame, *atomic][-1]
+            self._effects.on_statement(thread, frame, statement, is_atomic=is_between_steps and not is_part)
 
     def on_call(self, thread: Thread, frame: FrameType, offset: int) -> None:
         """Note that an instruction runs, which may be a call."""
         __tracebackhide__ = True
-        code = frame.f_code
-        if (call := calls_of(code).get(offset)) is None:
+        if (call := calls_of(frame.f_code).get(offset)) is None:
             return
-        if self._can_interrupt(thread, frame):
-            self._simulation.part(thread, Site(code.co_filename, frame.f_lineno), "call")
-            if self._effects is not None:
-                self._effects.on_call(thread, frame, call)
+        if self._part(thread, frame, frame.f_lineno, "call", [call]) and self._effects is not None:
+            self._effects.on_call(thread, frame, call)
 
     def on_lock(self, thread: Thread, frame: FrameType | None) -> None:
         """Note that a thread is about to take a lock of `threading`, which may be the second one in a ``with``."""
         __tracebackhide__ = True
         caller = next((it for it in callers(frame) if it.f_globals.get("__name__") != "threading"), None)
-        if caller is None or not self._is_named(thread, caller):
+        if caller is None or not self._packages.is_application(caller):
             return
         statement = statements_of(caller.f_code.co_filename).get(caller.f_lineno)
-        if statement is not None and len(statement.expressions) > 1 and self._can_interrupt(thread, caller):
-            self._simulation.part(thread, Site(caller.f_code.co_filename, statement.line), "lock")
+        if statement is not None and len(statement.expressions) > 1:
+            self._part(thread, caller, statement.line, "lock", ())
 
     def on_step(self, thread: Thread, step: Step) -> None:
         """Note a step, or a part of one."""

@@ -40,7 +40,7 @@ class ActorFault:
     Attributes
     ----------
     kind : {"switch", "crash", "pause", "outage", "unknown"}
-        What happens. At a switch, the other actors run first.
+        What happens. At a switch, the other actors run first; inside atomic code, only the actor's other threads do.
     thread : str
         The name of the actor. The names of its further threads end with ``/2``, ``/3`` and so on.
     step : int
@@ -110,6 +110,8 @@ class Step(NamedTuple):
     write_timeout: float | None = None
     #: Numbers the moments between two steps. Seeds draw no faults for them, so new ones change no seed's run.
     part: int = 0
+    #: Whether the moment is inside atomic code, where only a switch to the same actor's other threads can come.
+    is_atomic: bool = False
 
     @property
     def place(self) -> tuple[Site | None, str]:

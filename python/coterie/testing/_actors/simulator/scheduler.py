@@ -119,6 +119,8 @@ class Timer(NamedTuple):
     action: Callable[[], object]
     deadline: int = NEVER
     turn: int = NEVER
+    #: The process of the thread that a switch holds.
+    process: Process | None = None
 
     @property
     def is_switch(self) -> bool:
@@ -153,6 +155,8 @@ class Scheduler:
         #: The threads that were started, by their real threads.
         self.started: dict[threading.Thread, Thread] = {}
         self.timers: list[Timer] = []
+        #: The threads that wait inside atomic code. While there is one, only the threads of its process get turns.
+        self.suspended: list[Thread] = []
         #: Called with the running thread before another one may run.
         self.on_turn_end: Callable[[Thread], object] | None = None
 
@@ -201,12 +205,20 @@ class Scheduler:
         """Whether a switch holds a thread or a task back. The others then take next to no time, so it misses no timeout."""
         return bool(self.timers) and any(timer.is_switch for timer in self.timers)
 
-    def hold(self, thread: Thread, turns: int) -> None:
-        """Let the others run until all of them wait, but for at most some turns."""
+    def hold(self, thread: Thread, turns: int, *, is_atomic: bool = False) -> None:
+        """Let the others run until all of them wait, but for at most some turns. In atomic code, only siblings run."""
         __tracebackhide__ = True
         is_released: list[bool] = []
-        self.timers.append(Timer(lambda: is_released.append(True), turn=self.turns + turns))
-        self.wait(thread, lambda: is_released)
+        self.timers.append(Timer(lambda: is_released.append(True), NEVER, self.turns + turns, thread.process))
+        (self._suspend if is_atomic else self.wait)(thread, lambda: is_released)
+
+    def _suspend(self, thread: Thread, is_ready: Callable[[], object]) -> None:
+        __tracebackhide__ = True
+        self.suspended.append(thread)
+        try:
+            self.wait(thread, is_ready)
+        finally:
+            self.suspended = [other for other in self.suspended if other is not thread]
 
     def send_back(self, thread: Thread) -> None:
         """Move a thread to the back of the queue."""
@@ -221,10 +233,18 @@ class Scheduler:
         """Return whether anything else would happen, if a thread were held."""
         return self.is_holding or any(other is not thread and other.is_busy(self.now) for other in self.queue)
 
+    def has_busy_sibling(self, thread: Thread) -> bool:
+        """Return whether another thread of the same process would run, if a thread were held."""
+        return any(other.is_busy(self.now) for other in self._siblings(thread)) or any(
+            timer.process is thread.process for timer in self.timers
+        )
+
     def has_timed_sibling(self, thread: Thread) -> bool:
         """Return whether another thread of the same process waits with a timeout."""
-        siblings = (other for other in self.queue if other.process is thread.process and other is not thread)
-        return any(other.is_ready is not None and other.deadline != NEVER for other in siblings)
+        return any(other.is_ready is not None and other.deadline != NEVER for other in self._siblings(thread))
+
+    def _siblings(self, thread: Thread) -> list[Thread]:
+        return [other for other in self.queue if other.process is thread.process and other is not thread]
 
     def offer_turn(self, thread: Thread) -> None:
         """Pass the turn to the first thread that can run, and return when that is the calling one."""
@@ -264,6 +284,10 @@ class Scheduler:
 
     def kill(self, process: Process) -> None:
         """Give the threads of a process no more turns, and close its connections."""
+        if self.suspended and self.running.process is process:
+            # An exit must not end a daemon thread in the middle of atomic code.
+            self._suspend(self.running, lambda: len(self.suspended) == 1)
+        self.suspended = [thread for thread in self.suspended if thread.process is not process]
         self.queue[:] = [thread for thread in self.queue if thread.process is not process]
         self.cluster.kill(process.host)
         process.resources.close()
@@ -281,27 +305,30 @@ class Scheduler:
             now = self.cluster.advance(until)
             self.now = now
             self.answers.resolve()
-            if self.timers and self._fire_timer():
+            threads = self._test_threads + self.queue
+            timers = self.timers
+            if self.suspended:
+                process = self.suspended[0].process
+                threads = [thread for thread in threads if thread.process is process]
+                timers = [timer for timer in timers if timer.process is process]
+            if timers and self._fire_timer(timers, threads):
                 until = now
                 continue
-            for thread in self._test_threads:
+            for thread in threads:
                 if thread.can_run(now):
-                    return thread
-            for place, thread in enumerate(self.queue):
-                if thread.can_run(now):
-                    if place:
-                        self.queue.insert(0, self.queue.pop(place))
+                    if thread.process is not self.main.process and thread is not self.queue[0]:
+                        self.queue.remove(thread)
+                        self.queue.insert(0, thread)
                     return thread
             if now >= self.limit:
                 self.fail(self._give_up())
-            until = min(self.limit, *map(self._wake_time, (*self._test_threads, *self.queue)))
-            until = min([until, *(timer.deadline for timer in self.timers)])
+            until = min(self.limit, *map(self._wake_time, threads), *(timer.deadline for timer in timers))
         return self.main
 
-    def _fire_timer(self) -> bool:
+    def _fire_timer(self, timers: list[Timer], threads: list[Thread]) -> bool:
         """Fire the first timer that is due, and return whether there was one."""
-        is_idle = not any(thread.is_busy(self.now) for thread in (*self._test_threads, *self.queue))
-        for timer in self.timers:
+        is_idle = not any(thread.is_busy(self.now) for thread in threads)
+        for timer in timers:
             if timer.deadline <= self.now or timer.turn <= self.turns or (is_idle and timer.is_switch):
                 self.timers.remove(timer)
                 timer.action()

@@ -190,8 +190,8 @@ class Simulation:
         self.tracer: Tracer | None = None
         #: The code that the test has named as atomic.
         self.models = Models(())
-        #: The classes and functions that a fault has interrupted only because they use a database.
-        self.interrupted_by_database: dict[str, None] = {}
+        #: The classes and functions that were interrupted although they may be models, each with the reason.
+        self.interrupted_models: dict[str, str] = {}
         self.leases = Leases(self.scheduler, seconds)
         self.outcomes = Outcomes()
         #: The faults of the plan that have struck.
@@ -343,16 +343,20 @@ class Simulation:
             self._strike(thread, fault, step)
         scheduler.offer_turn(thread)
 
-    def part(self, thread: Thread, site: Site | None, action: str) -> None:
+    def part(self, thread: Thread, site: Site | None, action: str, *, is_atomic: bool = False) -> None:
         """Give a fault the chance to strike between two steps. Unless one does, nothing changes."""
         __tracebackhide__ = True
-        if (step := self._next_part(thread, site, action)) is None:
+        if (step := self._next_part(thread, site, action, is_atomic=is_atomic)) is None:
             return
         if self.plan.has_parts and (fault := self.plan.fault_at(step)) is not None:
             self._strike(thread, fault, step)
-            self.scheduler.offer_turn(thread)
+            if not is_atomic:
+                self.scheduler.offer_turn(thread)
         elif self.faults and not step.part % _PARTS_SLICE:
-            self.scheduler.wait(thread, _never, self.scheduler.now + SECOND // 100)
+            if is_atomic:
+                self.scheduler.hold(thread, _SLICE, is_atomic=True)
+            else:
+                self.scheduler.wait(thread, _never, self.scheduler.now + SECOND // 100)
 
     def delay_of_answer(
         self, thread: Thread, site: Site | None
@@ -377,7 +381,9 @@ class Simulation:
 
         return delay
 
-    def _next_part(self, thread: Thread, site: Site | None, action: str) -> Step | None:
+    def _next_part(
+        self, thread: Thread, site: Site | None, action: str, *, is_atomic: bool = False
+    ) -> Step | None:
         if self.tracer is None or not thread.process.host or self.scheduler.is_over:
             return None
         if self.models.are_running():
@@ -385,7 +391,9 @@ class Simulation:
             return None
         self._thread_parts[thread.name] += 1
         number = self.thread_steps[thread.name]
-        step = Step(thread.name, number, site, action, part=self._thread_parts[thread.name])
+        step = Step(
+            thread.name, number, site, action, part=self._thread_parts[thread.name], is_atomic=is_atomic
+        )
         self.tracer.on_step(thread, step)
         return step
 
@@ -412,7 +420,7 @@ class Simulation:
     def _strike(self, thread: Thread, fault: ActorFault, step: Step) -> None:
         __tracebackhide__ = True
         process: Any = thread.process
-        is_hold = fault.kind == "switch" and fault.turns > 0
+        is_hold = fault.kind == "switch" and (fault.turns > 0 or step.is_atomic)
         if is_hold:
             if not self.scheduler.has_busy_rival(thread):
                 return
@@ -420,7 +428,7 @@ class Simulation:
             if not self.scheduler.has_rival(thread):
                 return
             self.scheduler.send_back(thread)
-        elif self.is_healed:
+        elif self.is_healed or step.is_atomic or self.scheduler.suspended:
             return
         elif fault.kind == "crash":
             process.crash()
@@ -431,7 +439,7 @@ class Simulation:
                 process, fault.seconds, applies=fault.applied if fault.kind == "unknown" else None
             )
         self.faults.append(fault)
-        self._note_database_user()
+        self.interrupted_models.update(self.tracer.possible_models(step) if self.tracer else {})
         state = _STATES.get(fault.kind)
         kind: Kind = "fault after" if step.action == "after" else "fault before"
         self.record(thread.name, kind, step.site, described(fault), state and (state, fault.seconds))
@@ -441,11 +449,7 @@ class Simulation:
             expire = functools.partial(self._expire, process, fault.expires)
             self.scheduler.timers.append(Timer(expire, end))
         if is_hold:
-            self.scheduler.hold(thread, fault.turns)
-
-    def _note_database_user(self) -> None:
-        if self.tracer is not None and (name := self.tracer.database_user()):
-            self.interrupted_by_database[name] = None
+            self.scheduler.hold(thread, fault.turns, is_atomic=step.is_atomic)
 
     def _expire(self, process: Process, name: str) -> None:
         if not self.is_healed:
