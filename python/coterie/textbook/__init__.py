@@ -39,7 +39,8 @@ If you have written such classes yourself, as an exercise, these members may not
 - ``DistributedSystem.set_backup`` writes ``data``, too. Only the system's methods replicate, not the primary's.
 - ``Participant`` has one method, ``receive``. Override that one, instead of adding ``prepare``, ``commit`` and
   ``abort``.
-- ``Paxos.nodes``, ``Raft.nodes`` and ``Raft.log`` are read-only. Use ``crash``, ``restart`` and ``append``.
+- ``Paxos.nodes``, ``Raft.nodes`` and ``Raft.log`` are read-only. Use ``crash``, ``restart``, ``add``, ``remove`` and
+  ``append``.
 - ``Raft.current_term`` and ``Raft.voted_for`` are the read-only results of real elections.
 - ``ConsistentHash.nodes`` and ``Balancer.backends`` are copies. Use ``add_node`` and ``remove_node``, or ``add``
   and ``remove``.

@@ -67,6 +67,13 @@ def listed(nodes: Iterable[_T], kind: str = "node") -> list[_T]:
     return members
 
 
+def side_of(side: Iterable[object], nodes: Sequence[object]) -> frozenset[int]:
+    """Return the indexes of the nodes on one side of a partition."""
+    if not isinstance(side, Iterable) or (isinstance(side, str | tuple) and side in nodes):
+        raise TypeError(f"nodes is {side!r}; pass a list of nodes, such as [{side!r}]")
+    return frozenset(index_of(node, nodes) for node in side)
+
+
 def index_of(node: object, nodes: Sequence[object]) -> int:
     """Return the index of a node in a sequence: by identity if possible, otherwise by equality.
 
@@ -100,18 +107,28 @@ class FixedNodes:
     @property
     def nodes(self) -> list[Any]:
         """The members, in order. Adding, removing or reordering them raises `TypeError`."""
-        return WatchedList(self._lineup, lambda _, after: self._replace_nodes(after))
+        return WatchedList(
+            [self._lineup[index] for index in self._visible()], lambda _, after: self._replace_nodes(after)
+        )
 
     @nodes.setter
     def nodes(self, nodes: Iterable[Any]) -> None:
         self._replace_nodes(list(nodes))
 
+    def _visible(self) -> Sequence[int]:
+        """Return the indexes of the nodes that are members."""
+        return range(len(self._lineup))
+
     def _replace_nodes(self, nodes: list[Any]) -> None:
-        replacements = [new for old, new in zip(self._lineup, nodes, strict=False) if new is not old]
+        if not self._lineup:  # a subclass has not called `__init__` yet
+            self._lineup = nodes
+            return
+        members = dict(zip(self._visible(), nodes, strict=False))
+        replacements = [new for index, new in members.items() if new is not self._lineup[index]]
         is_moved = len(without(replacements, self._lineup)) < len(replacements)
-        if self._lineup and (is_moved or len(nodes) != len(self._lineup)):
+        if is_moved or len(nodes) != len(self._visible()):
             raise TypeError(f"`nodes` cannot change: {self._remedy()}. For a copy, use list(group.nodes)")
-        self._lineup = nodes
+        self._lineup = [members.get(index, old) for index, old in enumerate(self._lineup)]
 
     def _remedy(self) -> str:
         return f"the members of a {type(self).__name__} are fixed, so create another one"
@@ -169,10 +186,12 @@ class Group(FixedNodes):
             node.running = running
         if running:
             self._crashed.discard(index)
-            self._members.restart(index + 1)
         else:
             self._crashed.add(index)
-            self._members.crash(index + 1)
+        self._switch(index + 1, running=running)
+
+    def _switch(self, id: int, *, running: bool) -> None:
+        (self._members.restart if running else self._members.crash)(id)
 
     def _follow_nodes(self) -> None:
         """Crash or restart the members whose nodes were stopped or started through their own methods."""

@@ -11,7 +11,7 @@ from coterie.exceptions import ConfigError, UnavailableError, UnknownNodeError, 
 from coterie.sim import Player
 from coterie.sim._player.attributes import shown
 from coterie.textbook._delivery import deliver
-from coterie.textbook._group import Group, call_if_defined, index_of, is_stopped, listed
+from coterie.textbook._group import Group, call_if_defined, index_of, is_stopped, listed, side_of
 from coterie.textbook._lists import ReadOnlyList
 from coterie.textbook._narrators import PaxosNarrator
 from coterie.textbook._paxos_roles import Acceptor, PaxosAcceptor, PaxosProposer, Proposer  # noqa: F401 - pickles of 0.3.0 name them here
@@ -61,6 +61,8 @@ class Paxos(Group, Playable):
 
     _members: TextbookPaxos
     _opens_at_end = True
+    # The indexes of the nodes that each call of `partition` has cut off.
+    _sides: tuple[frozenset[int], ...] = ()
 
     def __init__(self, nodes: Iterable[object], *, seed: int = 0) -> None:
         super().__init__(nodes)
@@ -127,8 +129,8 @@ class Paxos(Group, Playable):
         UnavailableError
             `node` is down.
         UnknownOutcomeError
-            `node` knows no chosen value, and fewer than a majority of the nodes are running. It keeps trying, so
-            `value` may still be chosen.
+            `node` knows no chosen value, and reaches fewer than a majority of the nodes. `value` may still be
+            chosen.
         UndeliveredDecisionError
             The error's ``value`` is chosen, but the ``receive_decision`` of a node has raised.
         UnknownNodeError
@@ -172,26 +174,81 @@ class Paxos(Group, Playable):
         True
         """
         running = self._running()
-        numbered = []
+        numbered: dict[frozenset[int], list[tuple[int, int]]] = {}
         for index, value in self._possible(list(proposals), running):
             # Propose each value's sequence number instead of the value itself, so that a value can be any object.
             self._values.append(snapshot(value))
             number = len(self._values)
             self._proposals.append((number, snapshot(value)))
-            numbered.append((index + 1, number))
-            for receiver in running:
+            reached = self._reached_by(index).intersection(running)
+            numbered.setdefault(reached, []).append((index + 1, number))
+            for receiver in sorted(reached):
                 call_if_defined(self._lineup[receiver], "receive_proposal", snapshot(value), number)
-        chosen = self._members.propose(numbered)
+        answers = {side: self._run(side, requests) for side, requests in numbered.items()}
+        chosen = next(filter(None, answers.values()), None)
         if chosen is None:
             raise UnknownOutcomeError(
-                "no value is chosen yet: fewer than a majority of the nodes are running; "
+                "no chosen value is known on this side of the partition, which has no majority; "
+                "call heal(), or let another node propose"
+                if self._sides
+                else "no value is chosen yet: fewer than a majority of the nodes are running; "
                 "the proposal may still be chosen after a restart"
             )
         self._chosen = chosen
         self._assigned = ()
         list.__setitem__(self._decided, slice(None), [self._chosen_value()])  # it is read-only for others
-        self._inform(running)
+        self._inform(sorted(index for side, answer in answers.items() if answer for index in side))
         return self._chosen_value()
+
+    def _run(self, side: frozenset[int], proposals: list[tuple[int, int]]) -> int | None:
+        """Run the proposals of one side. Return the number of the chosen value, if that side learns it."""
+        # A node cannot tell a peer that is cut off from one that is down, so the other sides are down meanwhile.
+        others = sorted(set(range(len(self._lineup))) - side - self._crashed) if self._sides else []
+        for index in others:
+            self._members.crash(index + 1)
+        chosen = self._members.propose(proposals)
+        for index in others:
+            self._members.restart(index + 1)
+        if self._informed & side:
+            return self._chosen
+        # A minority must not learn the value from a message that another side has sent meanwhile.
+        return None if self._sides and 2 * len(side) <= len(self._lineup) else chosen
+
+    def _reached_by(self, index: int) -> frozenset[int]:
+        """Return the indexes of the nodes that no partition separates from a node."""
+        reached = frozenset(range(len(self._lineup)))
+        for side in self._sides:
+            reached = reached & side if index in side else reached - side
+        return reached
+
+    def partition(self, nodes: Iterable[object]) -> None:
+        """Cut some nodes off from all others until :meth:`heal`. Only a side with a majority can choose a value.
+
+        :meth:`play` shows the nodes that a proposer cannot reach as down.
+
+        Parameters
+        ----------
+        nodes : iterable
+            Some of :attr:`nodes`. They still reach each other, unless an earlier partition separates them.
+
+        Examples
+        --------
+        >>> from coterie import textbook
+        >>> group = textbook.Paxos(["a", "b", "c"])
+        >>> group.partition(["a"])
+        >>> group.propose("blue", node="b")
+        'blue'
+        >>> group.heal()
+        >>> group.propose("green", node="a")
+        'blue'
+        """
+        self._sides += (side_of(nodes, self._lineup),)
+
+    def heal(self) -> None:
+        """End all partitions. The nodes that were cut off learn the chosen value."""
+        self._sides = ()
+        self._follow_nodes()
+        self._spread()
 
     def _possible(self, proposals: list[tuple[int, object]], running: list[int]) -> list[tuple[int, object]]:
         """Return the proposals of the running nodes. There must be at least one."""
@@ -217,14 +274,20 @@ class Paxos(Group, Playable):
 
     def _set_running(self, index: int, *, running: bool) -> None:
         super()._set_running(index, running=running)
-        # A node can learn the chosen value only from a running node that knows it.
+        if running:
+            self._spread()
+
+    def _spread(self) -> None:
+        """Tell the chosen value to each running node that reaches a running node that knows it."""
         up = [
             each
             for each, node in enumerate(self._lineup)
             if each not in self._crashed and not is_stopped(node)
         ]
-        if running and self._informed.intersection(up):
-            self._inform(up)
+        if sources := self._informed.intersection(up):
+            self._inform(
+                [each for each in up if each not in self._informed and sources & self._reached_by(each)]
+            )
 
     def play(self) -> Player:
         """Animate the proposals so far, with their ballots and promises. A notebook displays the group this way."""

@@ -6,11 +6,12 @@ import functools
 import itertools
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
 from coterie import sim
 from coterie.exceptions import ConfigError, UnavailableError, UnknownOutcomeError
 from coterie.raft import Membership, Node, Status, answers, errors, requests
+from coterie.raft.membership import AddLearner, AddVoter, Change, Remove
 from coterie.sim._player.attributes import shown
 from coterie.sim._world import player_of
 from coterie.textbook import _raft_disks
@@ -23,9 +24,10 @@ from coterie.textbook._group import (
     is_stopped,
     listed,
     refuse_count,
+    side_of,
 )
-from coterie.textbook._lists import ReadOnlyList
-from coterie.textbook._memory import recall
+from coterie.textbook._lists import ReadOnlyList, is_among
+from coterie.textbook._memory import has_memory, recall
 from coterie.textbook._playing import Playable, names_of
 from coterie.textbook._raft_disks import TIMEOUT
 from coterie.textbook._raft_nodes import (  # noqa: F401 - pickles of 0.3.0 name them here
@@ -37,6 +39,7 @@ from coterie.textbook._raft_nodes import (  # noqa: F401 - pickles of 0.3.0 name
     is_observer,
     voters_among,
 )
+from coterie.textbook._raft_world import MemberId, RaftWorld
 from coterie.textbook._values import keep_identity, snapshot
 
 __all__ = ["Raft", "raft"]
@@ -115,7 +118,8 @@ class Raft(Group, Uncopyable, Playable):
         observers = [id for id in range(1, len(self._lineup) + 1) if id not in voters]
         self._voters = voters
         self._world = self._new_world(observers, seed)
-        self._members = self._world
+        # The ids of the nodes that were removed, or have not joined yet. They keep their processes.
+        self._outside: set[int] = set()
         self._turn = threading.RLock()
         self._were_observers = list(map(is_observer, self._lineup))
         self._commands: dict[bytes, object] = {}
@@ -131,12 +135,22 @@ class Raft(Group, Uncopyable, Playable):
 
     def _new_world(self, observers: list[int], seed: int) -> sim.World:
         membership = Membership.of(self._voters, observers)
-        return sim.World(Node, members=len(self._lineup), seed=seed, membership=membership, record=True)
+        world = RaftWorld(Node, members=len(self._lineup), seed=seed, membership=membership, record=True)
+        world.names = self._lineup
+        return world
 
     @property
     def world(self) -> sim.World:
-        """The simulation in which the members run."""
+        """The simulation in which the members run. It takes their ids, which count from 1, and not the nodes."""
         return self._world
+
+    @_in_turn
+    def _visible(self) -> list[int]:
+        self._follow_membership()
+        return [index for index in range(len(self._lineup)) if index + 1 not in self._outside]
+
+    def _remedy(self) -> str:
+        return "use add(node) and remove(node), or crash(node) and restart(node)"
 
     @property
     @_in_turn
@@ -206,10 +220,22 @@ class Raft(Group, Uncopyable, Playable):
 
     def _follow_nodes(self) -> None:
         super()._follow_nodes()
+        self._follow_membership()
         if list(map(is_observer, self._lineup)) != self._were_observers:
             raise ConfigError(
-                "the voters of a Raft are fixed: restore the nodes' roles, or create another Raft"
+                "the voters of a Raft are fixed by their roles: restore the nodes' roles, or create another Raft"
             )
+
+    def _follow_membership(self) -> None:
+        """Adopt the leader's membership, because a change with an unknown outcome may end in any later call."""
+        if (leader := self._world.leader) is not None:
+            membership = self._world.nodes[leader].membership
+            if not membership.is_joint:
+                self._adopt(membership)
+
+    def _adopt(self, membership: Membership) -> None:
+        self._voters = [id for id, _ in membership.voters]
+        self._outside = set(range(1, len(self._lineup) + 1)).difference(self._voters, membership.learners)
 
     def _majority_problem(self) -> str:
         return _raft_disks.majority_problem(self._world, self._voters)
@@ -224,9 +250,12 @@ class Raft(Group, Uncopyable, Playable):
             self._committed |= self._committed_at(status)
         super()._set_running(index, running=running)
 
+    def _switch(self, id: int, *, running: bool) -> None:
+        (self._world.restart if running else self._world.crash)(MemberId(id))
+
     def _statuses(self) -> list[Status]:
         """Return the status of each running member."""
-        return [status for status in self._world.nodes.values() if status is not None]
+        return [status for status in self._world.nodes.values() if status and status.id not in self._outside]
 
     def _values_at(self, id: int) -> dict[int, object]:
         """Return the appended values in a member's log, by their index."""
@@ -255,7 +284,8 @@ class Raft(Group, Uncopyable, Playable):
         """
         for index in self._running():
             # Before the simulation's first step, no member has a status yet.
-            if self._world.steps == 0 or self._world.nodes[index + 1] is not None:
+            is_up = self._world.steps == 0 or self._world.nodes[index + 1] is not None
+            if is_up and index + 1 not in self._outside:
                 call_if_defined(self._lineup[index], "receive_start")
         if not self._elect():
             raise UnavailableError(
@@ -309,7 +339,7 @@ class Raft(Group, Uncopyable, Playable):
             `candidate` is not in :attr:`nodes`.
         """
         id = self._id(candidate)
-        if id not in self._voters or id - 1 not in self._running():
+        if id - 1 not in self._running() or id not in self._voters:
             return False
         if self._world.leader is not None and not self._elect():
             return False
@@ -342,7 +372,7 @@ class Raft(Group, Uncopyable, Playable):
             The value is committed, but a method of a node has raised.
         """
         if any(isinstance(self._lineup[index], Follower) for index in self._running()):
-            check_logs(self._lineup, self._committed_values())
+            check_logs(self.nodes, self._committed_values())
         # The value stays in this object, and the members replicate only a number that identifies it.
         command = str(len(self._commands)).encode()
         self._commands[command] = snapshot(value)
@@ -386,6 +416,143 @@ class Raft(Group, Uncopyable, Playable):
             )
         return answer.value.last.index if isinstance(answer.value, answers.Committed) else None
 
+    @_in_turn
+    def partition(self, nodes: Iterable[object]) -> None:
+        """Cut some nodes off from all others until :meth:`heal`. The members notice it during the next call.
+
+        Parameters
+        ----------
+        nodes : iterable
+            Some of :attr:`nodes`. They still reach each other, unless an earlier partition separates them.
+
+        Examples
+        --------
+        >>> from coterie import textbook
+        >>> cluster = textbook.Raft(["a", "b", "c"])
+        >>> cluster.vote("a")
+        True
+        >>> cluster.partition(["a"])
+        >>> cluster.start()
+        >>> cluster.leader in {"b", "c"}
+        True
+        """
+        self._world.partition(MemberId(index + 1) for index in sorted(side_of(nodes, self._lineup)))
+
+    @_in_turn
+    def heal(self) -> None:
+        """End all partitions. The members that were cut off catch up during the next call."""
+        self._world.heal()
+
+    @_in_turn
+    def add(self, node: object) -> None:
+        """Add a member by joint consensus, and wait until it has the log.
+
+        A simulation has a fixed number of processes. For a node that was never a member, all members therefore restart
+        from their disks in a new :attr:`world`, and begin a new term. Crashes and partitions remain.
+
+        Parameters
+        ----------
+        node : object
+            Your own object, or a name. It votes, unless its ``role`` is "observer".
+
+        Raises
+        ------
+        ConfigError
+            `node` is a member already.
+        UnavailableError
+            Nothing has changed: there is no leader, or it cannot reach the new voter.
+        UnknownOutcomeError
+            No majority has confirmed the change. :attr:`nodes` shows the outcome once there is a leader again.
+
+        Examples
+        --------
+        >>> from coterie import textbook
+        >>> cluster = textbook.Raft(["a", "b", "c"])
+        >>> cluster.append("x = 1")
+        >>> cluster.add("d")
+        >>> cluster.remove("a")
+        >>> cluster.nodes, cluster.log_of("d")
+        (['b', 'c', 'd'], ['x = 1'])
+        """
+        voters_among([*self._lineup, node])
+        check_logs([node], self._committed_values())
+        self._await_leader()
+        # Two objects are two nodes, even if they are equal.
+        if not (is_among(node, self._lineup) if has_memory(node) else node in self._lineup):
+            self._grow(node)
+        id = self._id(node)
+        if id in self._voters or (is_observer(node) and id not in self._outside):
+            raise ConfigError(f"{node!r} is a member already")
+        self._change(AddLearner(id) if is_observer(node) else AddVoter(id))
+
+    @_in_turn
+    def remove(self, node: object) -> None:
+        """Remove a member by joint consensus, so that majorities no longer count it. If it leads, the others elect again.
+
+        Parameters
+        ----------
+        node : object
+            One of :attr:`nodes`. It may be down.
+
+        Raises
+        ------
+        ConfigError
+            `node` is the last voter.
+        UnknownNodeError
+            `node` is not in :attr:`nodes`.
+        UnavailableError, UnknownOutcomeError
+            See :meth:`add`.
+        """
+        self._await_leader()
+        id = self._id(self.nodes[index_of(node, self.nodes)])
+        if self._voters == [id]:
+            raise ConfigError(f"{node!r} is the last voter; add another one first")
+        self._change(Remove(id))
+
+    def _await_leader(self) -> None:
+        """Wait for a leader that a majority follows, and that has finished any earlier change of the members."""
+        self._follow_nodes()
+        if not self._elect():
+            raise UnavailableError(f"the members cannot change without a leader: {self._majority_problem()}")
+        self._world.run_until(lambda world: _raft_disks.is_settled(world, self._outside), CATCH_UP)
+        self._follow_membership()
+
+    def _grow(self, node: object) -> None:
+        """Give a process to a new node, which is not a member yet."""
+        keep_identity([node])
+        self._committed_values()  # the members forget their commit index
+        self._lineup = [*self._lineup, node]
+        self._were_observers.append(is_observer(node))
+        self._delivered.append(0)
+        self._outside.add(len(self._lineup))
+        self._world = cast("RaftWorld", self._world).grown(self._lineup)
+        self._await_leader()
+
+    def _change(self, change: Change) -> None:
+        leader = cast("int", self._world.leader)
+        changed = self._world.nodes[leader].membership.begin(change).leave()
+        request = self._world.request(
+            leader, requests.Change((change,), self._world.clock(leader) + CATCH_UP)
+        )
+        self._world.run_until(lambda world: world.answer(request) is not None, TIMEOUT)
+        answer = self._world.answer(request)
+        if answer is None or isinstance(answer.error, errors.Unknown):
+            raise UnknownOutcomeError(
+                "the outcome is unknown: no majority has confirmed the change of the members, so a later leader may "
+                "complete it or drop it; a majority of the old voters and one of the new voters must reach each other"
+            )
+        if isinstance(answer.error, errors.Behind):  # a new voter joins as a learner first
+            self._change(Remove(change.id))
+            node = self._lineup[change.id - 1]
+            raise UnavailableError(
+                f"{node!r} was not added, because the leader cannot reach it: restart it, or heal()"
+            )
+        if answer.error is not None:
+            raise UnavailableError(f"the members have not changed: {answer.error}")
+        self._adopt(changed)
+        self._elect()
+        self._announce("the members have changed", self._lineup[change.id - 1])
+
     def _announce(self, outcome: str, value: object) -> None:
         """Let the members catch up, and tell their nodes what is new to them."""
         deliver(itertools.chain(self._votes(), self._logs()), outcome, value)
@@ -412,7 +579,7 @@ class Raft(Group, Uncopyable, Playable):
         """Yield ``receive_log`` for each member whose committed values have grown since the last call."""
         if not self._commands:
             return
-        self._world.run_until(_raft_disks.is_settled, CATCH_UP)
+        self._world.run_until(lambda world: _raft_disks.is_settled(world, self._outside), CATCH_UP)
         for index, node in enumerate(self._lineup):
             # Look anew for each node, because the one before it may have appended a value.
             status = self._world.nodes[index + 1]
@@ -444,7 +611,7 @@ class Raft(Group, Uncopyable, Playable):
 
     def __repr__(self) -> str:
         return (
-            f"Raft(nodes={len(self._lineup)}, current_term={self.current_term}, voted_for={self.voted_for!r})"
+            f"Raft(nodes={len(self.nodes)}, current_term={self.current_term}, voted_for={self.voted_for!r})"
         )
 
 

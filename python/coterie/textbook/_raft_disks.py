@@ -170,12 +170,12 @@ def disks_after(world: sim.World, disks: Sequence[Disk], value: object = None) -
     return result
 
 
-def is_settled(world: sim.World) -> bool:
+def is_settled(world: sim.World, ignored: Collection[int] = ()) -> bool:
     """Return whether there is a leader, and each running member has committed the leader's whole log."""
     statuses = world.nodes
     leader = world.leader
     return leader is not None and all(
-        it.commit >= statuses[leader].last.index for it in statuses.values() if it
+        it.commit >= statuses[leader].last.index for it in statuses.values() if it and it.id not in ignored
     )
 
 

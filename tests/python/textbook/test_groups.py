@@ -9,9 +9,9 @@ from coterie.textbook import Paxos, PaxosAcceptor, Raft, RaftFollower, RaftLeade
 def test_a_change_of_the_members_is_refused(kind):
     group = kind("abc")
     for change in (lambda nodes: nodes.append("d"), lambda nodes: nodes.pop(), lambda nodes: nodes.reverse()):
-        with pytest.raises(TypeError, match="are fixed"):
+        with pytest.raises(TypeError, match="`nodes` cannot change"):
             change(group.nodes)
-    with pytest.raises(TypeError, match="are fixed"):
+    with pytest.raises(TypeError, match="`nodes` cannot change"):
         group.nodes = ["a"]
     assert group.nodes == ["a", "b", "c"]
 
