@@ -144,9 +144,11 @@ class Raft(Group, Uncopyable, Playable):
         """The simulation in which the members run. It takes their ids, which count from 1, and not the nodes."""
         return self._world
 
-    @_in_turn
-    def _visible(self) -> list[int]:
-        self._follow_membership()
+    def _visible(self) -> Sequence[int]:
+        if "_turn" not in vars(self):  # a subclass has not called `__init__` yet
+            return super()._visible()
+        with self._turn:
+            self._follow_membership()
         return [index for index in range(len(self._lineup)) if index + 1 not in self._outside]
 
     def _remedy(self) -> str:

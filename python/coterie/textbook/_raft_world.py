@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from numbers import Integral
+from typing import Any
 
 from coterie import sim
 from coterie.exceptions import ConfigError
@@ -60,7 +61,8 @@ class RaftWorld(sim.World):
             if fault.start + fault.length > self.now
             and ((start := max(fault.start - self.now, 0.0)) or not isinstance(fault, sim.Crash))
         ]
-        world = RaftWorld(Node, **script.settings | {"members": len(names)}, faults=faults, record=True)
+        settings: dict[str, Any] = {**script.settings, "members": len(names)}
+        world = RaftWorld(Node, **settings, faults=faults, record=True)
         world.names = names
         world._store([self._disk(id) for id in self.nodes])
         for id in down:
