@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 
 from coterie.testing import actors
-from coterie.testing._actors.replacements.real_clocks import _has_clock_in_condition
+from coterie.testing._actors.replacements.real_clocks import _reads_clock
 from support.actors.simulation import calm, flaw_of, report_of, running
 
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")
@@ -28,20 +28,33 @@ pytestmark = pytest.mark.usefixtures("nothing_is_saved")
         "until < STRFTIME('%Y-%m-%d %H:%M:%f', 'NOW')",
     ],
 )
-def test_a_clock_counts_only_in_a_condition(condition):
-    assert _has_clock_in_condition(f"SELECT id FROM job GROUP BY id HAVING {condition}")
-    assert _has_clock_in_condition(f"SELECT 1 FROM job LEFT JOIN lease ON job = id AND {condition}")
-    assert not _has_clock_in_condition(f"SELECT DISTINCT ON (id) {condition} FROM job JOIN lease ON job = id")
-    assert not _has_clock_in_condition(f"SELECT 1 FROM job JOIN lease ON job = id ORDER BY {condition}")
-    assert not _has_clock_in_condition(
-        f"CREATE TABLE job (id REFERENCES a ON DELETE CASCADE, late DEFAULT ({condition}))"
-    )
-    assert _has_clock_in_condition(f"DELETE FROM job WHERE {condition}")
-    assert not _has_clock_in_condition(f"UPDATE job SET late = {condition} WHERE id = 1")
-    assert not _has_clock_in_condition(f"DELETE FROM job WHERE id = 1 RETURNING {condition}")
-    assert not _has_clock_in_condition(f"DELETE FROM job WHERE id = 1; SELECT {condition}")
-    assert not _has_clock_in_condition(f"WITH due AS (SELECT 1 WHERE true) UPDATE job SET late = {condition}")
-    assert not _has_clock_in_condition(f"DELETE FROM job WHERE id = 1 -- AND {condition}")
+def test_a_clock_counts_unless_it_is_stored(condition):
+    for sql in (
+        "SELECT {}",
+        "SELECT id FROM job GROUP BY id HAVING {}",
+        "SELECT 1 FROM job LEFT JOIN lease ON job = id AND {}",
+        "SELECT DISTINCT ON (id) {} FROM job JOIN lease ON job = id",
+        "SELECT 1 FROM job JOIN lease ON job = id ORDER BY {}",
+        "DELETE FROM job WHERE {}",
+        "DELETE FROM job WHERE id = 1 RETURNING {}",
+        "UPDATE job SET late = 0; SELECT {}",
+        "WITH due AS (SELECT id, {} AS late FROM job) UPDATE job SET late = due.late FROM due",
+        "INSERT INTO log SELECT id FROM job JOIN lease ON {}",
+        "INSERT INTO job VALUES (1) ON CONFLICT (id) DO UPDATE SET late = 1 WHERE {}",
+    ):
+        assert _reads_clock(sql.format(condition)), sql
+    for sql in (
+        "CREATE TABLE job (id REFERENCES a ON DELETE CASCADE, late DEFAULT ({}))",
+        "CREATE TABLE copy AS SELECT {} FROM job",
+        "UPDATE job SET late = {} WHERE id = 1",
+        "UPDATE job SET owner = (SELECT id FROM worker WHERE idle), late = (SELECT {})",
+        "INSERT INTO log SELECT id, 0 FROM job WHERE done UNION SELECT id, {} FROM job",
+        "INSERT INTO job SELECT 1 WHERE true ON CONFLICT (id) DO UPDATE SET late = {}",
+        "WITH due AS (SELECT 1 WHERE true) UPDATE job SET late = {}",
+        "WITH new AS (INSERT INTO job VALUES ({}) RETURNING id) SELECT id FROM new",
+        "DELETE FROM job WHERE id = 1 -- AND {}",
+    ):
+        assert not _reads_clock(sql.format(condition)), sql
 
 
 @pytest.mark.parametrize(
@@ -49,7 +62,7 @@ def test_a_clock_counts_only_in_a_condition(condition):
     ["'now'", "'now()'", '"current_date"', ":current_time", "%(current_time)s", "snow()", "date(until)"],
 )
 def test_a_name_or_a_text_is_no_clock(value):
-    assert not _has_clock_in_condition(f"SELECT * FROM job WHERE due = {value}")
+    assert not _reads_clock(f"SELECT * FROM job WHERE due = {value}")
 
 
 def test_the_time_now_in_a_parameter_is_refused():

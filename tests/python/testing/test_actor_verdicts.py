@@ -5,7 +5,10 @@ import importlib
 import random
 import sys
 import time
+from collections import Counter
 from datetime import datetime
+from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -32,11 +35,6 @@ def with_a_late_actor(world):
     world.start(time.sleep, 1)
 
 
-def with_a_broken_actor(world):
-    world.start(sys.exit, "no URL")
-    world.run()
-
-
 def with_a_broken_task(world):
     tasks = Tasks("shop", world.client)
     tasks.task(lambda: 1 / 0).enqueue()
@@ -55,7 +53,6 @@ def with_unseeded_numbers(world):
         (without_an_actor, "nothing-ran", "no actor was started"),
         (without_running, "nothing-ran", "call world.run() before the assertions"),
         (with_a_late_actor, "nothing-ran", "before sleep-2 began"),
-        (with_a_broken_actor, "always-fails", "the actor exit (SystemExit('no URL'))"),
         (with_a_broken_task, "always-fails", "the task <lambda> (ZeroDivisionError"),
         (with_unseeded_numbers, "runs-differ", "two runs of seed 0 differ"),
     ],
@@ -83,11 +80,59 @@ def test_an_invariant_needs_no_call_of_run(world):
     world.start(time.sleep, 1)
 
 
+@pytest.mark.parametrize("success", ["job", "return", "exit"])
 @calm
-def test_one_actor_of_a_function_may_always_exit_with_an_error(world):
-    for status in (0, 1):
-        world.start(sys.exit, status)
+def test_a_job_may_always_fail_if_anything_else_succeeds(world, success):
+    tasks = Tasks("shop", world.client)
+    tasks.task(lambda: 1 / 0).enqueue()
+    if success == "job":
+
+        @tasks.task
+        def good():
+            pass
+
+        good.enqueue()
+    else:
+        world.start(sys.exit if success == "exit" else str, "nothing to do")
+    world.start(tasks.work, daemon=True)
+    world.run(1)
+
+
+@calm
+def test_an_actor_may_always_exit_with_an_error(world):
+    command = world.start(sys.exit, "no URL")
     world.run()
+    assert command.state == "crashed"
+
+
+@pytest.mark.parametrize("read", ["mails", "mailer.count", "counts['mails']", "send.call_count", "outbox"])
+def test_what_the_test_reads_must_not_be_filled_by_the_first_run_alone(read):
+    handled = set()
+    outbox = []
+
+    @calm
+    def test(world):
+        outbox.clear()
+        mails, mailer, counts, send = [], SimpleNamespace(count=0), Counter(), mock.Mock()
+        effects = {
+            "mails": lambda: mails.append("order"),
+            "mailer.count": lambda: setattr(mailer, "count", 1),
+            "counts['mails']": lambda: counts.update(["mails"]),
+            "send.call_count": lambda: send(),  # noqa: PLW0108 - the test must not read it here
+            "outbox": lambda: outbox.append("order"),
+        }
+
+        def handle(client):
+            with client.lock("order"):
+                if not handled:
+                    handled.add("order")
+                    effects[read]()
+
+        world.start(handle, world.client)
+        world.run()
+        assert len(mails) + mailer.count + counts["mails"] + send.call_count + len(outbox) <= 1
+
+    assert f"only the first has filled `{read}`" in flaw_of(test, "runs-differ")
 
 
 @pytest.mark.parametrize("stamp", [str, datetime.now], ids=["once", "repeated for the date"])

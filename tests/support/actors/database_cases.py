@@ -147,12 +147,13 @@ def test_actors_must_not_share_a_connection(database):
         assert "was opened outside the actors" in flaw_of(running(read, read), "shared-connection")
 
 
-def test_the_clock_of_the_database_is_refused_only_in_a_where_clause(database):
-    def read():
-        database.run("SELECT CURRENT_TIMESTAMP FROM visits WHERE count = 0")
+def test_the_clock_of_the_database_is_refused_in_a_select(database):
+    def flaw_with(sql):
+        return flaw_of(running(lambda: database.run(sql)), "database-clock")
 
-    def compare():
-        database.run("SELECT count FROM visits WHERE CURRENT_TIMESTAMP > '2000-01-01'")
-
-    running(read)()
-    assert "pass the time from Python" in flaw_of(running(compare), "database-clock")
+    assert "pass the time from Python" in flaw_with("SELECT CURRENT_TIMESTAMP")
+    flaw_with("SELECT CURRENT_TIMESTAMP FROM visits WHERE count = 0")
+    flaw_with("SELECT count FROM visits WHERE CURRENT_TIMESTAMP > '2000-01-01'")
+    running(
+        lambda: database.run("UPDATE visits SET count = length(CAST(CURRENT_DATE AS text)) WHERE count < 0")
+    )()

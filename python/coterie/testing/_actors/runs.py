@@ -23,6 +23,7 @@ from coterie.exceptions import ConfigError
 from coterie.testing import _options, _stores
 from coterie.testing._actors.instrumentation.effects import Effects
 from coterie.testing._actors.instrumentation.tracing import Packages, Tracer
+from coterie.testing._actors.readings import Readings
 from coterie.testing._actors.replacements import fixtures, module_state, twins
 from coterie.testing._actors.replacements.bystanders import bystanders, has_real_portal
 from coterie.testing._actors.replacements.clients import ClientProcess, is_simulated
@@ -315,7 +316,13 @@ class Runner(contextlib.ExitStack):
         world = ActorWorld(simulation, self._resets)
         outcomes = simulation.outcomes
         fixtures.store(self._keys, world.client.kv)
-        self._case.call(world)
+        readings = Readings(self._case.test)
+        outcomes.on_start = readings.keep_variables
+        try:
+            self._case.call(world)
+            outcomes.filled += () if simulation.faults else readings.filled()
+        finally:
+            readings.release_variables()
         for actor in world.actors:
             has_begun = actor.name in simulation.thread_steps or actor.state != "running"
             outcomes.has_begun[actor.name] = has_begun or (outcomes.has_invariants and not simulation.steps)

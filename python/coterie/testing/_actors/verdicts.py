@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from itertools import zip_longest
 
@@ -31,8 +30,9 @@ class Evidence:
         self._difference = difference(second, third)
         self._is_shared = False
         self._has_begun: dict[str, bool] = {}
-        self._succeeded: set[str] = set()
-        self._failures = {_actor(name): error for name, error in third.simulation.outcomes.exits.items()}
+        self._has_succeeded = False
+        # For each task, the error of its first try that has failed.
+        self._failures: dict[str, str] = {}
         # For each task, an error with which one of its jobs has ended unnoticed.
         self._last_errors: dict[str, str] = {}
         self.add(second)
@@ -46,12 +46,12 @@ class Evidence:
             self._unrepeated = {it: None for it in self._unrepeated if it not in effects}
         for name, has_begun in outcomes.has_begun.items():
             self._has_begun[name] = has_begun or self._has_begun.get(name, False)
-        self._succeeded.update(map(_actor, outcomes.returned))
+        self._has_succeeded |= outcomes.has_ended_actor
         for job, task, error in outcomes.tries:
             if error is None or job in outcomes.read_failures:
-                self._succeeded.add(f"the task {task}")
+                self._has_succeeded = True
             else:
-                self._failures.setdefault(f"the task {task}", f"{type(error).__name__}: {error}")
+                self._failures.setdefault(task, f"{type(error).__name__}: {error}")
         for job, task, error in {it.job: it for it in outcomes.tries}.values():
             if error is not None and job not in outcomes.read_failures:
                 self._last_errors.setdefault(task, type(error).__name__)
@@ -73,12 +73,11 @@ class Evidence:
                 "nothing-ran",
                 f"the test returned before {', '.join(late)} began: call world.run() before the assertions",
             )
-        if failures := [
-            f"{name} ({error})" for name, error in self._failures.items() if name not in self._succeeded
-        ]:
+        if self._failures and not self._has_succeeded:
+            failures = ", ".join(f"the task {task} ({error})" for task, error in self._failures.items())
             yield (
                 "always-fails",
-                f"no run has seen a success of {', '.join(failures)}: fix that, or read the job's failure in the test",
+                f"no job or actor has succeeded in any run: fix {failures}, or read the job's failure in the test",
             )
         if problem := self.unrepeatability():
             yield "runs-differ", problem
@@ -91,7 +90,7 @@ class Evidence:
         for site, effect in self._unrepeated:
             place = f" at {place_of(site)}" if site else ""
             return (
-                f"two runs of seed {self._seed} differ: only the first has sent the {effect}{place}, so it has left "
+                f"two runs of seed {self._seed} differ: only the first has {effect}{place}, so it has left "
                 f"something in a module, a fixture or a database: {_RENEW}"
             )
         return (
@@ -104,24 +103,21 @@ class Evidence:
             yield f"in some runs, a job of the task {task} has ended with {error}"
 
 
-def _actor(name: str) -> str:
-    """Describe an actor without its number, because those of one function may take different parts."""
-    return "the actor " + re.sub(r"-\d+$", "", name)
-
-
 def _effects_of(run: Run) -> dict[tuple[Site | None, str], None]:
     """Return the lines at which the actors have used the cluster or written to a database, except in imports.
 
-    Django's mails have no line, so they are numbered.
+    Django's mails, which are numbered, and the values that the test reads count too. They have no line.
     """
     effects: dict[tuple[Site | None, str], None] = {
-        (event.site, "request" if event.kind == "request" else "SQL statement"): None
+        (event.site, "sent the request" if event.kind == "request" else "sent the SQL statement"): None
         for event in run.simulation.events
         if event.site not in run.simulation.import_sites
         if (event.kind == "request" and event.site and not (event.is_internal and event.text in _OPENING))
         or (event.kind == "sql" and is_write(event.text))
     }
-    return effects | {(None, f"mail number {it + 1}"): None for it in range(run.simulation.outcomes.mails)}
+    outcomes = run.simulation.outcomes
+    effects |= {(None, f"sent the mail number {it + 1}"): None for it in range(outcomes.mails)}
+    return effects | {(None, f"filled `{it}`"): None for it in outcomes.filled}
 
 
 def difference(first: Run, second: Run) -> str:

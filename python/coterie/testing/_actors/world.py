@@ -168,9 +168,8 @@ class Actor:
             result = None
             problem = error
         life.exit(thread)
+        simulation.outcomes.has_ended_actor |= problem is None or isinstance(problem, SystemExit)
         if problem is not None:
-            if not simulation.is_disturbed:
-                simulation.outcomes.exits.setdefault(self.name, repr(problem))
             simulation.record(
                 self.name,
                 "fault at",
@@ -182,7 +181,6 @@ class Actor:
             return
         self.result = result
         self.state = "returned"
-        simulation.outcomes.returned.add(self.name)
         simulation.record(self.name, "note", None, "returns", ("returned", 0))
         simulation.scheduler.kill(life)
 
@@ -320,6 +318,7 @@ class ActorWorld:
             not outcomes.has_actors and self._simulation.scheduler.cluster.revision > self._first_revision
         )
         outcomes.has_actors = True
+        outcomes.on_start()
         call = functools.partial(self._call, function, args)
         self._actors.append(Actor(self._simulation, name, call, restarts=restart, is_daemon=daemon))
         return self._actors[-1]

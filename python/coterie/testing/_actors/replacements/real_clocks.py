@@ -24,54 +24,47 @@ _SQL_TOKEN = re.compile(
     """,
     re.IGNORECASE | re.VERBOSE,
 )
-_CONDITIONS = frozenset({"WHERE", "HAVING", "ON"})
-_CLAUSES = frozenset(
-    {
-        "WHERE",
-        "HAVING",
-        "JOIN",
-        ";",
-        "ORDER",
-        "GROUP",
-        "RETURNING",
-        "UNION",
-        "INTERSECT",
-        "EXCEPT",
-        "CONFLICT",
-        "DO",
-    }
-)
+# After these words, a value chooses rows or is returned, in any statement.
+_READING = frozenset({"WHERE", "HAVING", "JOIN", "RETURNING"})
+# After these words, the values of a SELECT are stored.
+_STORING = frozenset({"INTO", "SET", "CREATE"})
 _SQLITE_PLACEHOLDER = re.compile(r"\?\d*|(?<![:\w]):\w+")
 
 
 def note_statement(sql: str, parameters: object) -> None:
-    """Name an actor's statement, if it chooses rows by the database's clock."""
+    """Name an actor's statement, if it returns the database's clock or chooses rows by it. It may store it."""
     values = [*parameters.values()] if isinstance(parameters, dict) else parameters
     # SQLAlchemy sends the argument of `func.datetime("now")` as a parameter.
     if isinstance(values, (list, tuple)) and any(type(it) is str and it == "now" for it in values):
         sql = _SQLITE_PLACEHOLDER.sub("'now'", sql)
-    if _has_clock_in_condition(sql):
+    if _reads_clock(sql):
         _note(
             inspect.currentframe(),
-            "reads the database's real clock in a condition, so no pause or sleep makes a row expire: "
-            "pass the time from Python as a parameter",
+            "reads the database's real clock, so no pause or sleep makes a row expire: "
+            "pass the time from Python",
         )
 
 
 @functools.lru_cache(maxsize=256)
-def _has_clock_in_condition(sql: str) -> bool:
-    # The clause that the statement, and each open parenthesis, has reached.
-    levels = [""]
+def _reads_clock(sql: str) -> bool:
+    # The words so far of the statement, and of each open parenthesis.
+    levels = [set[str]()]
     for token in _SQL_TOKEN.finditer(sql):
         word = token[0].upper()
-        if token["clock"] and not _CONDITIONS.isdisjoint(levels):
-            return True
-        if word == "(":
-            levels.append("")
+        if token["clock"]:
+            words = set[str]().union(*levels)
+            if words & _READING or ("SELECT" in words and not words & _STORING):
+                return True
+        elif word == "(":
+            levels.append(set())
         elif word == ")" and len(levels) > 1:
             levels.pop()
-        elif word in _CLAUSES or (word == "ON" and levels[-1] == "JOIN"):
-            levels[-1] = word
+        elif word == ";":
+            levels = [set()]
+        else:
+            if word in ("SET", "UNION"):  # a condition ends here, and further values follow
+                levels[-1] -= _READING
+            levels[-1].add(word)
     return False
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -43,9 +44,12 @@ class Outcomes:
     sharers: set[str] = field(default_factory=set)
     #: How many mails Django has sent.
     mails: int = 0
-    returned: set[str] = field(default_factory=set)
-    #: The actors that have exited with an error although no fault had struck, each with that error.
-    exits: dict[str, str] = field(default_factory=dict)
+    #: Whether an actor has returned or called `sys.exit`.
+    has_ended_actor: bool = False
+    #: Called whenever an actor is started.
+    on_start: Callable[[], None] = lambda: None
+    #: The expressions that the test reads, and that are neither empty nor zero at the end of a run without faults.
+    filled: list[str] = field(default_factory=list)
     tries: list[JobTry] = field(default_factory=list)
     #: The jobs of whose failure the test or an actor has learned.
     read_failures: set[str] = field(default_factory=set)

@@ -11,6 +11,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from typing import Any, Self
 
+from coterie.testing._actors.replacements import real_clocks
 from coterie.testing._actors.replacements.databases import statements
 from coterie.testing._actors.replacements.databases.sqlite_locks import Locks, note_end, wait_for_lock
 from coterie.testing._actors.replacements.patches import RealOrSimulated, Replacement, uses_of
@@ -286,6 +287,8 @@ class _Connection(sqlite3.Connection):
         # The test's own connection is part of a model, even if actors use it.
         is_effect = self._opener.host and not _CALCULATION.fullmatch(sql)
         event = statements.begin(thread, sql, parameters) if is_effect else None
+        if thread.process.host and self._opener.host and not is_effect:
+            real_clocks.note_statement(sql, parameters)
         if thread.process.host and not self._opener.host:
             simulation.note_escape(
                 site_of(inspect.currentframe()), statements.SHARED_CONNECTION, "shared-connection"
