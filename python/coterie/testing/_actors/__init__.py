@@ -20,7 +20,8 @@ That is why parts are numbered separately.
 #   search                     the decorator; tries seeds and single faults, and reports the first failure
 #   verdicts                   decides whether runs that have passed prove anything
 #   runs  exploration          prepares the process and runs the test; the systematic search
-#   world  shrinking  readings what a test sees; looks for fewer and simpler faults; what a test reads
+#   world  shrinking           what a test sees; looks for fewer and simpler faults
+#   readings                   finds the values that a test reads
 #   instrumentation  reports   watches the user's code; describes a run
 #   replacements               simulated clocks, locks, threads, clients and databases
 #   simulator                  threads, time, steps and faults

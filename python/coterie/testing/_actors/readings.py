@@ -25,8 +25,10 @@ class Readings:
 
     def keep_variables(self) -> None:
         """Keep the variables of the test, which is among the callers, beyond its return."""
-        frames = callers(inspect.currentframe())
-        self._frame = self._frame or next((it for it in frames if it.f_code is self._code), None)
+        if self._frame is None:
+            self._frame = next(
+                (it for it in callers(inspect.currentframe()) if it.f_code is self._code), None
+            )
 
     def release_variables(self) -> None:
         """Let the finalizers of the test's variables run."""
