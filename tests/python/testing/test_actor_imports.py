@@ -263,7 +263,8 @@ def test_a_module_that_each_run_reloads_keeps_no_clock(module_with):
 def test_its_keys_serve_later_tests(tmp_path):
     (tmp_path / "shop.py").write_text(textwrap.dedent(SHOP))
     test = (
-        "@coterie.testing.actors(seeds=2)\ndef test_{}(world):\n    import shop\n    assert shop.correct()\n"
+        "@coterie.testing.actors(seeds=2, accept=['nothing-ran'])\n"
+        "def test_{}(world):\n    import shop\n    assert shop.correct()\n"
     )
     (tmp_path / "test_shop.py").write_text("import coterie.testing\n" + test.format(1) + test.format(2))
     command = [sys.executable, "-m", "pytest", "-q"]
