@@ -144,7 +144,7 @@ class Ring(_coterie.Ring, Generic[Node]):
     def __init_subclass__(cls, /, **options: Any) -> None:
         super().__init_subclass__(**options)
         if overrides(cls, "get"):
-            for method in ("get_n", "get_many", "get_many_indices", "acquire"):
+            for method in ("get_n", "get_many", "get_many_indices", "acquire", "distribution", "moved"):
                 if hasattr(cls, method) and not overrides(cls, method):
                     setattr(cls, method, _through_get(getattr(cls, method)))
 
@@ -304,6 +304,11 @@ class Ring(_coterie.Ring, Generic[Node]):
         dict
             The share of each node. The shares add up to 1. For rings with points or a table they are measured
             exactly; for `Jump`, `Anchor` and `Rendezvous` they are the nodes' weights divided by their sum.
+
+        Raises
+        ------
+        TypeError
+            The ring's class overrides `get`. Count the results of `get_many` for your own keys instead.
         """
         nodes, shares = self._shares()
         return dict(zip(nodes, shares, strict=True))
@@ -322,9 +327,19 @@ class Ring(_coterie.Ring, Generic[Node]):
             A number from 0 to 1. It is exact between two `ConsistentHash` with the same hash function, and
             between two `Maglev` with the same table size. Otherwise it is measured on a fixed sample of
             100,000 keys, with an error of at most 0.003 in 19 of 20 cases.
+
+        Raises
+        ------
+        TypeError
+            The class of either ring overrides `get`. Compare the results of `get_many` for your own keys instead.
         """
         if not isinstance(other, Ring):
             raise TypeError(f"other must be a ring, not {type(other).__name__}")
+        if overrides(type(other), "get") and not overrides(type(self), "moved"):
+            raise TypeError(
+                f"{type(other).__name__} overrides get, which moved cannot call; "
+                "compare the results of get_many on both rings"
+            )
         return float(self._moved(other))
 
     def copy(self) -> Self:
@@ -377,7 +392,9 @@ class Ring(_coterie.Ring, Generic[Node]):
         settings = "".join(f", {name}={value!r}" for name, value in self._settings.items() if name[0] != "_")
         return f"{type(self).__name__}({count} node{'s' * (count != 1)}{settings})"
 
-    def _repr_html_(self) -> str:
+    def _repr_html_(self) -> str | None:
+        if overrides(type(self), "get"):
+            return None  # the shares and the circle are unknown, so a notebook shows the `repr`
         return ring_html(repr(self), *self._layout(SLICES))
 
     def _name_of_present(self, node: Node) -> str:
@@ -406,7 +423,7 @@ def _restore(
 
 
 def _through_get(lookup: Callable[..., object]) -> Callable[..., object]:
-    """Wrap a lookup of a subclass that overrides `get`, so that it calls that method or is refused."""
+    """Wrap a method that depends on the owners of keys, so that it calls a subclass's `get` or is refused."""
     name = lookup.__name__
 
     @wraps(lookup)

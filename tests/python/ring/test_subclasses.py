@@ -7,6 +7,7 @@ import dataclasses
 import hashlib
 import pickle
 import threading
+from collections import Counter
 from typing import Any
 
 import cloudpickle
@@ -213,3 +214,49 @@ def test_lookups_call_an_overridden_get_or_are_refused() -> None:
     with pytest.raises(TypeError, match="override get_n"):
         ring.get_n("key", 2)
     assert Complete(NODES).get_many(KEYS) == owners(ConsistentHash(NODES[1:]))
+
+
+class Pinning:
+    def get(self, _key):
+        return "red"
+
+
+@pytest.mark.parametrize("base", [ConsistentHash, Ketama, Jump, Rendezvous, Maglev, Anchor, BoundedLoad])
+def test_nothing_reports_shares_that_an_overridden_get_does_not_give(base: Any) -> None:
+    class Pinned(Pinning, base):
+        pass
+
+    class Derived(Pinned):
+        pass
+
+    plain = base(NODES)
+    for ring in Pinned(NODES), Derived(NODES):
+        with pytest.raises(TypeError, match="overrides get, which distribution cannot call"):
+            ring.distribution()
+        for one, other in (ring, plain), (plain, ring), (ring, ring.copy()):
+            with pytest.raises(TypeError, match="overrides get, which moved cannot call"):
+                one.moved(other)
+        assert ring._repr_html_() is None
+        assert Counter(ring.get_many(KEYS)) == {"red": len(KEYS)}
+
+
+def test_a_subclass_has_shares_if_it_keeps_get_or_asks_for_them() -> None:
+    class Titled(ConsistentHash):
+        title = "sessions"
+
+    class Lowercase(ConsistentHash):
+        def get(self, key):
+            return super().get(key.lower())
+
+        def distribution(self):
+            return super().distribution()
+
+        def moved(self, other):
+            return super().moved(other)
+
+    plain = ConsistentHash(NODES)
+    for cls in Titled, Lowercase:
+        assert cls(NODES).distribution() == plain.distribution()
+        assert cls(NODES).moved(cls(NODES[1:])) == plain.moved(ConsistentHash(NODES[1:])) > 0
+    assert plain.moved(Titled(NODES)) == 0
+    assert "<img" in Titled(NODES)._repr_html_()
