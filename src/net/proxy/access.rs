@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use time::OffsetDateTime;
 use tokio::time::Instant;
 
+use super::idle::with_descriptor;
 use super::{ROUND, Throttle, locked};
 use crate::system::files::{duplicate, is_regular, is_same_file};
 
@@ -197,7 +198,7 @@ impl SharedLog {
     /// Opens the path again if `file` has been moved away from it.
     fn follow(&self, file: &mut File) -> io::Result<()> {
         if !is_same_file(file, &self.path)? && standard_stream(&self.path).is_none() {
-            *file = open(&self.path)?;
+            *file = with_descriptor(|| open(&self.path))?;
         }
         Ok(())
     }

@@ -12,10 +12,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use coterie_core::balance::{BackendIndex, RequestOutcome};
+use socket2::{Domain, Socket, Type};
 use tokio::net::lookup_host;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::endpoints::{authority, within};
+use super::idle::with_descriptor;
 use super::{Choice, Chooser, locked};
 
 /// Maps each host name to the result of its last successful lookup. All routes share the map, so it survives a reload.
@@ -132,6 +134,8 @@ impl Addresses {
     /// Looks up the addresses of a backend's host name. If the lookup fails, the name keeps its previous
     /// addresses.
     pub(super) async fn look_up(&self, name: &Choice, limit: Duration) -> io::Result<()> {
+        // Resolvers may report a lack of descriptors as an unknown name, so first make sure that one is free.
+        drop(with_descriptor(|| Socket::new(Domain::IPV4, Type::DGRAM, None)));
         let resolved =
             within(limit, "the name was not resolved in time", lookup_host(authority(&name.1))).await?;
         locked(&self.names).insert(Arc::clone(&name.1), resolved.map(|address| address.ip()).collect());

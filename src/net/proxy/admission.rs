@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{ROUND, Throttle, locked};
+use super::{ROUND, Throttle, idle, locked};
 use crate::descriptors::MarkedDescriptor;
 use crate::system::children::Descriptor;
 use crate::system::{descriptor_limit, open_descriptors};
@@ -138,13 +138,14 @@ impl Admission {
             return usize::MAX;
         }
         let own = open + self.files.load(Ordering::Relaxed) + requests.load(Ordering::Relaxed) as usize;
-        let others = (open_descriptors().unwrap_or(0) as usize).saturating_sub(own);
+        // Idle connections to backends take no room, because they are closed when their descriptors are needed.
+        let others = (open_descriptors().unwrap_or(0) as usize).saturating_sub(own + idle::count());
         let free = limit.saturating_sub(others);
         let clients = ((free - RESERVE.min(free / 4)) / 2).max(1);
         room.insert((clients, Instant::now())).0
     }
 
-    /// Closes an idle connection, if there is one, because the process has no descriptor left for a new client.
+    /// Closes an idle client's connection, if there is one, because the process has no descriptor left for a new client.
     pub(super) fn free_descriptor(&self) {
         *locked(&self.room) = None;
         self.eviction.notify_one();

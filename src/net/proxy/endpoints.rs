@@ -11,6 +11,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
 
 use super::addresses::Names;
+use super::idle::{self, IdlePool, with_descriptor_async};
 use super::stream::Stream;
 use super::{HealthCheck, ProxySettings, head, locked, preface, tls};
 use crate::system::sockets::{self, UnixStream};
@@ -40,7 +41,6 @@ pub(super) struct Greeting<'a> {
     pub(super) offered: &'a [Vec<u8>],
 }
 
-#[derive(Default)]
 pub(super) struct Backend {
     pub(super) address: Arc<str>,
     /// The number of consecutive health checks that the backend has failed.
@@ -49,8 +49,8 @@ pub(super) struct Backend {
     pub(super) unanswered: AtomicU32,
     /// Incremented whenever the backend answers or `unanswered` grows. It is used to count concurrent failures as one.
     pub(super) epoch: AtomicU32,
-    /// The idle connections, each with the time of its last use. The most recent one is reused first.
-    idle: Mutex<Vec<(Stream, Instant)>>,
+    /// The idle connections. The most recent one is reused first.
+    idle: Arc<IdlePool>,
 }
 
 /// Returns whether a connection has failed for a reason that says nothing about the backend: the proxy has
@@ -92,7 +92,13 @@ pub(super) async fn within<T>(
 
 impl Backend {
     pub(super) fn new(address: Arc<str>) -> Self {
-        Self { address, ..Self::default() }
+        Self {
+            address,
+            failed_checks: 0.into(),
+            unanswered: 0.into(),
+            epoch: 0.into(),
+            idle: idle::new_pool(),
+        }
     }
 
     /// Returns a connection that was used at most `age_max` ago, if there is one.
@@ -119,11 +125,11 @@ impl Backend {
         let preface = version.map_or_default(|version| preface::write(version, greeting.ends.copied()));
         let connecting = async {
             if let Some(path) = socket_path(&self.address) {
-                let mut stream = UnixStream::connect(path).await?;
+                let mut stream = with_descriptor_async(|| UnixStream::connect(path)).await?;
                 return stream.write_all(&preface).await.map(|()| Stream::unix(stream));
             }
             let target = socket_address(&self.address).ok_or(io::ErrorKind::InvalidInput)?;
-            let mut stream = sockets::connect(target).await?;
+            let mut stream = with_descriptor_async(|| sockets::connect(target)).await?;
             stream.set_nodelay(true)?;
             stream.write_all(&preface).await?;
             if !self.address.starts_with("https://") {

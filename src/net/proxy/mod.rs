@@ -50,6 +50,7 @@ mod endpoints;
 mod flow;
 pub mod head;
 mod http;
+mod idle;
 pub mod preface;
 mod routes;
 mod spool;
@@ -521,6 +522,7 @@ async fn accept(listener: OwnedSocket<TcpListener>, is_plain: bool, state: Arc<P
                     drop(permit);
                 });
             }
+            Err(error) if sockets::is_out_of_sockets(&error) && idle::close_oldest() => {}
             Err(error) => {
                 // The usual cause is too many open files, which is temporary.
                 if warnings.allows() {

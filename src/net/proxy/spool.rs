@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use super::idle::with_descriptor;
 use super::stream::LARGE;
 use crate::descriptors::OwnedSocket;
 use crate::system::files::{FileExt as _, create_anonymous};
@@ -49,7 +50,7 @@ fn temporary_file() -> io::Result<File> {
     loop {
         let name = format!("coterie-body-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
         let path = std::env::temp_dir().join(name);
-        match create_anonymous(&path) {
+        match with_descriptor(|| create_anonymous(&path)) {
             Ok(file) => return Ok(file),
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
             Err(error) => return Err(io::Error::new(error.kind(), format!("{}: {error}", path.display()))),

@@ -14,6 +14,7 @@ use tokio_rustls::{LazyConfigAcceptor, StartHandshake, TlsAcceptor, TlsConnector
 
 use super::ProxySettings;
 use super::endpoints::Dialer;
+use super::idle::with_descriptor;
 use super::locked;
 use super::stream::Stream;
 
@@ -51,7 +52,7 @@ fn wrong(file: &Path, error: impl std::fmt::Display) -> io::Error {
 }
 
 fn read_pem(file: &Path) -> io::Result<Vec<u8>> {
-    Ok(crate::pem::normalize(&std::fs::read(file).map_err(|error| wrong(file, error))?))
+    Ok(crate::pem::normalize(&with_descriptor(|| std::fs::read(file)).map_err(|error| wrong(file, error))?))
 }
 
 impl CertificateFiles {
@@ -229,7 +230,7 @@ pub(super) fn refuses_protocol(error: &io::Error) -> bool {
 /// Returns `path` itself if it is a file. For a directory, returns the files that OpenSSL would read. These
 /// have names like `1a2b3c4d.0`, as created by `openssl rehash`.
 fn authority_files(path: &Path) -> Vec<PathBuf> {
-    let Ok(entries) = std::fs::read_dir(path) else { return vec![path.to_owned()] };
+    let Ok(entries) = with_descriptor(|| std::fs::read_dir(path)) else { return vec![path.to_owned()] };
     let is_hashed = |file: &PathBuf| {
         let name = file.file_name().and_then(|name| name.to_str()?.split_once('.'));
         name.is_some_and(|(hash, number)| hash.len() == 8 && number.parse::<u32>().is_ok()) && file.is_file()
