@@ -155,6 +155,8 @@ def _faults_at(
     step = point.step
     if point.has_rival and step.action not in ("sleep", "close"):
         yield _switch(point, end)
+    if step.is_atomic:
+        return
     if step.action == "answer":
         if "pause" in kinds:
             yield _fault("pause", step, _LATE_ANSWER)
