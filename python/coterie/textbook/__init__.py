@@ -9,6 +9,7 @@ class or function                    what it shows
 :class:`Raft`, :func:`raft`          one leader in each term, and a replicated log
 :class:`Ledger`                      a chain of blocks on which nodes agree although some of them lie
 :func:`play`                         any of these protocols as an animation, with your own faults
+:func:`tabulate`                     the messages and delays of many runs of :func:`play`, as a table
 :func:`picture`                      the messages of two-phase commit, Paxos and the ledger, as a diagram
 :class:`PaxosProposer` and others    the same protocols by hand, one message after the other
 :class:`Coordinator`                 messages of :func:`coterie.two_phase_commit` and similar functions
