@@ -4,14 +4,11 @@ from __future__ import annotations
 
 from ast import literal_eval
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from coterie.sim import Player, Trace
 from coterie.sim._player.recording import Event, State
-
-# The entries of a log that no client has asked for.
-_FILLERS = frozenset({"config", "no-op", "empty"})
 
 
 class Experiment(Player):
@@ -72,8 +69,9 @@ class Experiment(Player):
         since: dict[str, float] = {}
         for event in events:
             for name, state in event.states.items():
-                self.states[name] = _as_dict(state, self.states.get(name, {}))
-                outcome = tuple(self.states[name].get(fact) for fact in agreed)
+                self.states[name] = _as_dict(state)
+                # A log may have the same value twice, so its position counts, too.
+                outcome = (*(self.states[name].get(fact) for fact in agreed), state.last_command)
                 if outcome != outcomes.get(name):
                     outcomes[name] = outcome
                     since[name] = event.at
@@ -92,7 +90,7 @@ class Experiment(Player):
             self.delay = round(end - min((at for at in requests if at <= end), default=0.0), 9)
 
 
-def _as_dict(state: State, before: Mapping[str, Any]) -> dict[str, Any]:
+def _as_dict(state: State) -> dict[str, Any]:
     """Return a node's state as plain values, and not as the texts that a player shows."""
     values: dict[str, Any] = {"status": state.status}
     if state.role:
@@ -101,11 +99,8 @@ def _as_dict(state: State, before: Mapping[str, Any]) -> dict[str, Any]:
         is_literal = text.isdigit() or label in {"chosen", "value"}
         values[label] = None if text == "–" else literal_eval(text) if is_literal else text
     if state.committed is not None:
-        # A state has only the end of its log, so the last value may be known only from the state before.
-        committed = (state.log or ())[: max(state.committed - state.first + 1, 0)]
-        earlier = before.get("entry") if state.committed else None
         values["committed"] = state.committed
-        values["entry"] = next((it.text for it in reversed(committed) if it.text not in _FILLERS), earlier)
+        values["entry"] = state.last_command and state.last_command[1].decode(errors="replace")
     return values
 
 

@@ -432,6 +432,8 @@ class LedgerNarrator(TextbookNarrator):
         if row.verb == "notify":
             self._chains[node].append(self._block(value[0]))
             self._show_chain(node, [])
+            if entries := value[0]["entries"]:
+                self.update(node, last_command=(len(self._chains[node]), entries[-1]["data"]))
 
     def apply(self, node: int, record: Value) -> None:
         if record.kind == "Voted":

@@ -85,7 +85,7 @@ _PROTOCOLS = {
         4,
         [(0.001, "request", 1, "blue")],
         {"request": "Append", "lie": "Lie"},
-        ("entry", "committed"),
+        ("entry",),
     ),
 }
 
@@ -138,10 +138,10 @@ def play(
     actions : iterable of tuple, optional
         What you do to the nodes, which count from 1: ``(seconds, verb, node)`` with the verb "crash", "restart",
         "promote" (makes the node the primary) or "lie" (in a ledger); or ``(seconds, "request", node, value)``. A
-        request proposes, writes or appends ``str(value)``, or sets the node's weight. A request to commit needs no
-        value. By default node 1 gets one request, except in the election. In primary-backup, it is promoted
-        first; your own actions must promote a node, too. In Raft, a request goes to the leader that the node knows,
-        and is refused if there is none; the default request comes at 0.5 s.
+        request proposes, writes or appends ``str(value)``, which must not be empty, or sets the node's weight. A
+        request to commit needs no value. By default node 1 gets one request, except in the election. In
+        primary-backup, it is promoted first; your own actions must promote a node, too. In Raft, a request goes to the
+        leader that the node knows, and is refused if there is none; the default request comes at 0.5 s.
     faults : iterable of coterie.sim.Fault, optional
         Partitions, lost messages and other faults.
     seconds : float or timedelta, default 2.0
@@ -194,6 +194,8 @@ def _call(action: _Action, protocol: str, nodes: int) -> _live.Call:
             takes_value = verb == "request" and _PROTOCOLS[protocol] is not _COMMIT
             if len(value) != takes_value:
                 raise ConfigError(f"the action {action!r} must have {'one' if takes_value else 'no'} value")
+            if value and not str(value[0]):  # the protocols store "no value" this way
+                raise ConfigError(f"the action {action!r} has an empty value; give it at least one character")
             if not 1 <= node <= nodes:
                 raise UnknownNodeError(f"there is no node {node}; they count from 1 to {nodes}", node=node)
             return at, verb, (node, *value)

@@ -8,6 +8,7 @@ import pandas as pd
 import pytest
 
 from coterie import sim, textbook
+from coterie.exceptions import ConfigError
 
 BEGIN = (0.001, "request", 1)
 
@@ -89,6 +90,37 @@ def test_raft_keeps_its_decision_under_a_new_leader_and_has_none_without_a_leade
     assert (run.states["n3"]["role"], run.states["n1"]["term"] > 1) == ("leader", True)
     assert (run.decision, round(run.delay, 3)) == ("x", 0.003)
     assert textbook.play("raft", actions=[(0, "request", 1, "x")], seconds=0.1).decision is None
+
+
+@pytest.mark.parametrize("protocol", ["raft", "ledger", "paxos", "gossip"])
+@pytest.mark.parametrize("value", ["no-op", "config", "empty", "–", "two\nlines", "\ufffd"])
+def test_the_decision_is_the_value_whatever_the_player_shows_for_it(protocol, value):
+    run = textbook.play(protocol, nodes=2, actions=[(0.05, "request", 1, value)], seconds=0.25)
+    assert run.decision == value
+
+
+@pytest.mark.parametrize("protocol", ["raft", "ledger", "paxos", "gossip", "primary-backup"])
+def test_an_empty_value_is_refused(protocol):
+    with pytest.raises(ConfigError, match="has an empty value"):
+        textbook.play(protocol, actions=[(0.1, "request", 1, "")])
+
+
+def test_a_ledger_decides_on_the_last_value_of_a_block_with_several():
+    run = textbook.play("ledger", actions=[(0.01, "request", 1, it) for it in "abc"], seconds=0.1)
+    assert run.states["n1"]["committed"] < 3
+    assert run.decision == "c"
+
+
+def test_raft_decides_on_a_repeated_value_when_it_is_committed_again():
+    run = textbook.play("raft", actions=[(at, "request", 1, "x") for at in (0.1, 0.2)], seconds=0.3)
+    assert (run.decision, round(run.decided_at, 3)) == ("x", 0.203)
+
+
+def test_a_state_has_its_committed_value_behind_many_uncommitted_ones():
+    writes = [(0.1 + number / 10_000, "request", 1, number) for number in range(20)]
+    run = textbook.play("raft", actions=writes, seconds=0.1025)
+    (leader,) = (state for state in run.states.values() if state["role"] == "leader")
+    assert leader["entry"] == str(leader["committed"] - 3)  # the log begins with the members and a no-op
 
 
 def test_two_phases_commit_only_if_no_request_and_no_vote_is_lost():

@@ -59,6 +59,9 @@ class WorldNarrator(Narrator):
                 self.update(node, role=_role(row))
             case "notify", Value("Committed", {"0": runs}) | Value("Apply", {"entries": runs}):
                 self._commit(node, max(self._entries(runs), default=0))
+                for run in runs:
+                    if run["payload"].kind == "Commands" and (commands := run["payload"][0]):
+                        self.update(node, last_command=(run["first"] + len(commands) - 1, commands[-1]))
             case _:
                 pass
 

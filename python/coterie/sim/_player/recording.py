@@ -49,6 +49,8 @@ class State:
     digests: Mapping[str, str] = field(default_factory=dict)
     #: What the last input has done to some facts, such as "sets data['x'] to 1".
     edits: Mapping[str, str] = field(default_factory=dict, compare=False)
+    #: The index and the whole value of the last committed entry that a client has asked for.
+    last_command: tuple[int, bytes] | None = None
 
     def changed_since(self, before: State) -> list[str]:
         """Return the labels of the facts whose values differ from those of an earlier state."""
