@@ -485,7 +485,13 @@ class Raft(Group, Uncopyable, Playable):
         id = self._id(node)
         if id in self._voters or (is_observer(node) and id not in self._outside):
             raise ConfigError(f"{node!r} is a member already")
-        self._change(AddLearner(id) if is_observer(node) else AddVoter(id))
+        # A voter joins as a learner first (thesis 4.2.1), so that no majority depends on a node that is out of reach.
+        if id in self._outside:
+            self._change(AddLearner(id))
+        if not is_observer(node):
+            self._await_leader()
+            self._change(AddVoter(id))
+        self._announce("the members have changed", node)
 
     @_in_turn
     def remove(self, node: object) -> None:
@@ -510,6 +516,7 @@ class Raft(Group, Uncopyable, Playable):
         if self._voters == [id]:
             raise ConfigError(f"{node!r} is the last voter; add another one first")
         self._change(Remove(id))
+        self._announce("the members have changed", self._lineup[id - 1])
 
     def _await_leader(self) -> None:
         """Wait for a leader that a majority follows, and that has finished any earlier change of the members."""
@@ -543,7 +550,7 @@ class Raft(Group, Uncopyable, Playable):
                 "the outcome is unknown: no majority has confirmed the change of the members, so a later leader may "
                 "complete it or drop it; a majority of the old voters and one of the new voters must reach each other"
             )
-        if isinstance(answer.error, errors.Behind):  # a new voter joins as a learner first
+        if isinstance(answer.error, errors.Behind):
             self._change(Remove(change.id))
             node = self._lineup[change.id - 1]
             raise UnavailableError(
@@ -553,7 +560,6 @@ class Raft(Group, Uncopyable, Playable):
             raise UnavailableError(f"the members have not changed: {answer.error}")
         self._adopt(changed)
         self._elect()
-        self._announce("the members have changed", self._lineup[change.id - 1])
 
     def _announce(self, outcome: str, value: object) -> None:
         """Let the members catch up, and tell their nodes what is new to them."""

@@ -130,6 +130,21 @@ def test_crashes_and_partitions_remain_when_a_node_is_added():
     assert all(cluster.log_of(node) == [1, 2] for node in "abcdef")
 
 
+@pytest.mark.parametrize("down", ["", "c"])
+def test_a_voter_that_is_out_of_reach_is_not_added(down):
+    cluster = Raft("abcd")
+    cluster.remove("d")
+    for node in ["d", *down]:
+        cluster.crash(node)
+    with pytest.raises(UnavailableError, match="'d' was not added"):
+        cluster.add("d")
+    cluster.append(1)
+    assert (cluster.nodes, cluster.log) == (["a", "b", "c"], [1])
+    cluster.restart("d")
+    cluster.add("d")
+    assert cluster.log_of("d") == [1]
+
+
 def test_impossible_changes_leave_the_members_alone():
     cluster = Raft("a")
     stopped = Node("b")
