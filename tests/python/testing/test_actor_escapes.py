@@ -40,12 +40,14 @@ def test_a_clock_counts_unless_it_is_stored(condition):
         "UPDATE job SET late = 0; SELECT {}",
         "WITH due AS (SELECT id, {} AS late FROM job) UPDATE job SET late = due.late FROM due",
         "INSERT INTO log SELECT id FROM job JOIN lease ON {}",
+        "WITH due AS (SELECT {} AS late) INSERT INTO log SELECT 1 FROM due WHERE late",
         "INSERT INTO job VALUES (1) ON CONFLICT (id) DO UPDATE SET late = 1 WHERE {}",
     ):
         assert _reads_clock(sql.format(condition)), sql
     for sql in (
         "CREATE TABLE job (id REFERENCES a ON DELETE CASCADE, late DEFAULT ({}))",
         "CREATE TABLE copy AS SELECT {} FROM job",
+        "WITH due AS (SELECT {} AS late) INSERT INTO log SELECT late FROM due",
         "UPDATE job SET late = {} WHERE id = 1",
         "UPDATE job SET owner = (SELECT id FROM worker WHERE idle), late = (SELECT {})",
         "INSERT INTO log SELECT id, 0 FROM job WHERE done UNION SELECT id, {} FROM job",

@@ -7,6 +7,7 @@ import sys
 import time
 from collections import Counter
 from datetime import datetime
+from decimal import Decimal
 from types import SimpleNamespace
 from unittest import mock
 
@@ -133,6 +134,43 @@ def test_what_the_test_reads_must_not_be_filled_by_the_first_run_alone(read):
         assert len(mails) + mailer.count + counts["mails"] + send.call_count + len(outbox) <= 1
 
     assert f"only the first has filled `{read}`" in flaw_of(test, "runs-differ")
+
+
+@pytest.mark.parametrize("price", [9.5, Decimal("9.5")])
+def test_an_amount_must_not_be_charged_by_the_first_run_alone(price):
+    handled = set()
+
+    @calm
+    def test(world):
+        def handle():
+            if not handled:
+                handled.add("order")
+                bank.total += price
+
+        bank = SimpleNamespace(total=0)
+        world.start(handle)
+        world.run()
+        assert bank.total <= price
+
+    assert "only the first has filled `bank.total`" in flaw_of(test, "runs-differ")
+
+
+def test_the_first_run_alone_may_fill_an_argument_that_the_test_never_reads():
+    @functools.cache
+    def load():
+        return ["loading the model"]
+
+    def predict(log):
+        log += load()
+        load().clear()
+
+    @calm
+    def test(world):
+        log = []
+        world.start(predict, log)
+        world.run()
+
+    test()
 
 
 @pytest.mark.parametrize("stamp", [str, datetime.now], ids=["once", "repeated for the date"])

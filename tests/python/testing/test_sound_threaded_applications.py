@@ -4,10 +4,12 @@ import functools
 import itertools
 import logging
 import queue
+import sqlite3
 import threading
 import time
 from collections import OrderedDict, deque
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing
 
 import pytest
 
@@ -202,6 +204,31 @@ def test_the_standard_library_calls_back_under_its_own_locks(world):
     server = world.start(in_pool, Settings().describe, ["ann", "bob"])
     world.run()
     assert server.result == ["postgres://db"] * 2
+
+
+@pytest.fixture
+def jobs():
+    return queue.PriorityQueue()
+
+
+@actors(seeds=20, faults=[])
+def test_a_library_calls_back_under_a_lock_from_before_the_test(world, jobs):
+    world.start(in_pool, jobs.put, [Job(3), Job(1), Job(2)])
+    world.run()
+    assert [jobs.get().priority for _ in range(3)] == [1, 2, 3]
+
+
+@actors(seeds=20, faults=[])
+def test_sqlite_calls_back_on_a_connection_that_threads_share(world):
+    def serve():
+        with closing(sqlite3.connect(":memory:", check_same_thread=False)) as database:
+            database.create_function("square", 1, cache.square)
+            return in_pool(lambda number: database.execute(f"SELECT square({number})").fetchone(), [2, 3])
+
+    cache = Cache()
+    server = world.start(serve)
+    world.run()
+    assert server.result == [(4,), (9,)]
 
 
 class FakeBank:

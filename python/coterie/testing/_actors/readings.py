@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import inspect
 from collections.abc import Iterator
+from decimal import Decimal
 from types import FrameType
 from unittest.mock import NonCallableMock
 
@@ -41,10 +42,19 @@ class Readings:
         by_line = statements_of(frame.f_code.co_filename)
         statements = {by_line[line]: None for *_, line in frame.f_code.co_lines() if line in by_line}
         variables = frame.f_locals
-        for path in (path for it in statements for node in it.expressions for path in paths_in(node)):
+        expressions = [node for it in statements for node in it.expressions]
+        arguments = {it for node in expressions for it in _arguments_of_actors(node)}
+        for path in (it for node in expressions for it in paths_in(node) if it.nodes[-1] not in arguments):
             access = access_of(path, frame, variables)
             if access is not None and not access.may_write and _is_filled(access):
                 yield ast.unparse(path.nodes[-1])
+
+
+def _arguments_of_actors(expression: ast.AST) -> Iterator[ast.expr]:
+    """Yield what a test hands to `world.start`, which is not reading it."""
+    for node in ast.walk(expression):
+        if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.func.attr == "start":
+            yield from node.args
 
 
 def _is_filled(access: Access) -> bool:
@@ -54,4 +64,6 @@ def _is_filled(access: Access) -> bool:
     value = access.values[-1]
     # The length of a subclass may be the user's code.
     kinds = (kind for kind in (dict, *COLLECTIONS) if is_a(value, kind))
-    return any(kind.__len__(value) for kind in kinds) or (type(value) is int and value != 0)
+    return any(kind.__len__(value) for kind in kinds) or (
+        type(value) in (int, float, Decimal) and bool(value)
+    )

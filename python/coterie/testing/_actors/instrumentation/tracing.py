@@ -8,10 +8,12 @@ they call, so that a test's model of a service is as atomic as the service. The 
 
 from __future__ import annotations
 
+import _thread
 import ast
 import functools
 import inspect
 import sys
+import threading
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
 from types import CodeType, FrameType, FunctionType, MethodType, ModuleType
@@ -29,8 +31,9 @@ from coterie.testing._actors.simulator.statements import Statement, calls_of, st
 
 # These modules call the user's code while they hold a real lock, at which another actor would be stuck.
 _LOCKING = frozenset({"logging", "importlib._bootstrap"})
-# Under a real lock (in Python 3.11), or at moments that differ between runs, these functions run the user's code.
-_UNSWITCHABLE = ("__del__", "finalize.__call__", *["cached_property.__get__"] * (sys.version_info < (3, 12)))
+# These functions run the user's code at moments that differ between runs.
+_UNSWITCHABLE = ("__del__", "finalize.__call__")
+_SQLITE = "coterie.testing._actors.replacements.databases.sqlite"
 # These modules call the function of a thread.
 _THREADS = frozenset({"threading", "concurrent.futures.thread"})
 # A function has at most this many decorators.
@@ -157,8 +160,15 @@ class Tracer:
             module = str(caller.f_globals.get("__name__"))
             if module in _LOCKING or caller.f_code.co_qualname.endswith(_UNSWITCHABLE):
                 return False
-            # Coterie may be in the middle of a request when it calls back, as for a method of a shared object.
-            if is_atomic and module.startswith("coterie.") and not module.startswith("coterie.testing."):
+            if module.startswith("coterie."):
+                # A request or a statement may be under way, as for a method of a shared object or a function of SQLite.
+                if is_atomic and (module == _SQLITE or not module.startswith("coterie.testing.")):
+                    return False
+            elif (
+                module not in _THREADS
+                and not self._packages.is_application(caller)
+                and _holds_real_lock(caller)
+            ):
                 return False
             is_atomic = is_atomic and not self._is_named(thread, caller)
         return True
@@ -222,6 +232,25 @@ class Tracer:
 
 def _trace(frame: FrameType) -> None:
     monitor.trace(frame, has_calls=bool(calls_of(frame.f_code)))
+
+
+def _holds_real_lock(frame: FrameType) -> bool:
+    """Return whether a library's function names a held lock from before the test, at which a thread would be stuck."""
+    variables = frame.f_locals
+    owner = variables.get("self", variables.get("cls"))
+    names = frame.f_code.co_names
+    values = [
+        *variables.values(),
+        *map(frame.f_globals.get, names),
+        *(attribute_of(owner, it) for it in names),
+    ]
+    for value in values:
+        lock = attribute_of(value, "_lock") if is_a(value, threading.Condition) else value
+        if type(lock) is _thread.LockType and lock.locked():
+            return True
+        if type(lock) is _thread.RLock and attribute_of(lock, "_is_owned")(lock):
+            return True
+    return False
 
 
 def _class_of_method(frame: FrameType) -> type | None:

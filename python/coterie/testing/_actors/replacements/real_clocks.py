@@ -49,18 +49,24 @@ def note_statement(sql: str, parameters: object) -> None:
 def _reads_clock(sql: str) -> bool:
     # The words so far of the statement, and of each open parenthesis.
     levels = [set[str]()]
-    for token in _SQL_TOKEN.finditer(sql):
+    # Whether a SELECT has read the clock. After a WITH, an INSERT may still only store it.
+    is_selected = False
+    for token in _SQL_TOKEN.finditer(sql + "\n;"):
         word = token[0].upper()
+        if is_selected and (word in _READING or (word == ";" and "INTO" not in levels[0])):
+            return True
         if token["clock"]:
             words = set[str]().union(*levels)
-            if words & _READING or ("SELECT" in words and not words & _STORING):
+            if words & _READING:
                 return True
+            is_selected |= "SELECT" in words and not words & _STORING
         elif word == "(":
             levels.append(set())
         elif word == ")" and len(levels) > 1:
             levels.pop()
         elif word == ";":
             levels = [set()]
+            is_selected = False
         else:
             if word in ("SET", "UNION"):  # a condition ends here, and further values follow
                 levels[-1] -= _READING
