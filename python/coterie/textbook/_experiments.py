@@ -7,8 +7,12 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from coterie.sim import Player, Trace
+from coterie.sim import Player, Row, Trace
 from coterie.sim._player.recording import Event, State
+from coterie.sim._values import Value
+
+# The player's words for the kinds of messages that a trace names otherwise.
+_KINDS = {"Prepared": "Promise", "Stand": "State", "Offer": "Version"}
 
 
 class Experiment(Player):
@@ -24,7 +28,8 @@ class Experiment(Player):
         All events of the run.
     messages : collections.Counter
         How many messages of each kind the nodes have sent to each other in the whole run, including heartbeats and
-        lost messages. The kinds are those of :attr:`coterie.sim.Row.kind`.
+        lost messages. The kinds have the names that the player shows. In `trace`, a "Promise" has the kind "Prepared",
+        "Commit" and "Abort" are "Decided", "State" is "Stand", "Version" is "Offer", and "Heartbeat" is "Append".
     states : dict of str to dict
         The final state of "n1", "n2" and so on: its "status" ("up", "down" or "paused"), its "role" if it has one, and
         the facts that the player shows. A node with a log also has "committed", the index of its last committed entry,
@@ -42,7 +47,7 @@ class Experiment(Player):
     >>> from coterie import textbook
     >>> run = textbook.play("commit", nodes=5)
     >>> run.messages
-    Counter({'Prepare': 4, 'Vote': 4, 'Decided': 4})
+    Counter({'Prepare': 4, 'Vote': 4, 'Commit': 4})
     >>> run.decision, round(run.delay, 3)
     ('committed', 0.003)
     >>> run.states["n2"]
@@ -62,7 +67,7 @@ class Experiment(Player):
         self.protocol = protocol
         self.seed = seed
         self.trace = trace
-        self.messages = Counter(row.kind for row in trace.filter(verb="send") if row.peer != row.node)
+        self.messages = Counter(_kind(row) for row in trace.filter(verb="send") if row.peer != row.node)
         self.states: dict[str, dict[str, Any]] = {}
         # What each node has to agree on, and since when it has that.
         outcomes: dict[str, tuple[Any, ...]] = {}
@@ -88,6 +93,17 @@ class Experiment(Player):
             self.decision = decision
             self.decided_at = end = max(since[name] for name in running)
             self.delay = round(end - min((at for at in requests if at <= end), default=0.0), 9)
+
+
+def _kind(row: Row) -> str:
+    """Return the player's name for the message of a row."""
+    match row.value:
+        case Value("Decided", {"0": commits}):
+            return "Commit" if commits else "Abort"
+        case Value("Append", {"beat": Value(), "entries": ()}):
+            return "Heartbeat"
+        case _:
+            return _KINDS.get(row.kind, row.kind)
 
 
 def _as_dict(state: State) -> dict[str, Any]:

@@ -183,7 +183,9 @@ class Node(Stoppable, Remembering):
         with self._guard, exchange_lock:
             if not is_running(other_node):
                 return
-            version = other_node._version_to_send(new_data) if isinstance(other_node, Node) else None  # noqa: SLF001 - another object of this class
+            version = None
+            if isinstance(other_node, Node):
+                new_data, version = other_node._prepare_to_send(new_data)  # noqa: SLF001 - another object of this class
             before = self.data
             if self.running:
                 self._receive(other_node, new_data, version)
@@ -199,19 +201,20 @@ class Node(Stoppable, Remembering):
         elif not same(self.data, value):
             self._write(value)
 
-    def _version_to_send(self, value: object) -> tuple[int, int]:
-        """Return the version that a value had at this node. One that is sent for the first time gets a new version."""
+    def _prepare_to_send(self, value: object) -> tuple[object, tuple[int, int]]:
+        """Return a value as this node has held it, and its version. One that it has never held gets a new version."""
         if not same(self.data, self._held[-1]):  # `data` was assigned directly, or by `set_data`
             self._write(self.data)
         # Search the earlier values too, because a message may arrive after its sender has received a newer value.
         for held, version in zip(reversed(self._held), reversed(self._held_versions), strict=True):
             if same(value, held):
-                return version
+                # A change in place gets no new version, so an equal copy would never follow it.
+                return held, version
         # A program that writes by sending may return to an earlier value, as in 1, 2, 1. So forget those values.
         self._held.clear()
         self._held_versions.clear()
         self._write(value)
-        return self._gossip_version
+        return value, self._gossip_version
 
     def update_weight(self, new_weight: float) -> None:
         """Change the node's weight. If it is running, the nodes that it knows elect a leader again."""

@@ -110,6 +110,8 @@ class Raft(Group, Uncopyable, Playable):
     """
 
     _opens_at_end = True
+    # Whether `add` or `remove` has ever begun a change.
+    _may_have_changed = False
 
     def __init__(self, nodes: Iterable[object], *, seed: int = 0) -> None:
         super().__init__(nodes)
@@ -145,7 +147,7 @@ class Raft(Group, Uncopyable, Playable):
         return self._world
 
     def _visible(self) -> Sequence[int]:
-        if "_turn" not in vars(self):  # a subclass has not called `__init__` yet
+        if not self._may_have_changed:
             return super()._visible()
         with self._turn:
             self._follow_membership()
@@ -230,7 +232,7 @@ class Raft(Group, Uncopyable, Playable):
 
     def _follow_membership(self) -> None:
         """Adopt the leader's membership, because a change with an unknown outcome may end in any later call."""
-        if (leader := self._world.leader) is not None:
+        if self._may_have_changed and (leader := self._world.leader) is not None:
             membership = self._world.nodes[leader].membership
             if not membership.is_joint:
                 self._adopt(membership)
@@ -529,6 +531,7 @@ class Raft(Group, Uncopyable, Playable):
     def _grow(self, node: object) -> None:
         """Give a process to a new node, which is not a member yet."""
         keep_identity([node])
+        self._may_have_changed = True
         self._committed_values()  # the members forget their commit index
         self._lineup = [*self._lineup, node]
         self._were_observers.append(is_observer(node))
@@ -538,6 +541,7 @@ class Raft(Group, Uncopyable, Playable):
         self._await_leader()
 
     def _change(self, change: Change) -> None:
+        self._may_have_changed = True
         leader = cast("int", self._world.leader)
         changed = self._world.nodes[leader].membership.begin(change).leave()
         request = self._world.request(

@@ -1,6 +1,7 @@
 """Partitions of `Raft` and `Paxos`, and changes of the members of `Raft`."""
 
 import pickle
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -172,3 +173,15 @@ def test_a_change_without_a_majority_of_the_new_voters_ends_later():
     cluster.restart("c")
     cluster.append("x")
     assert cluster.nodes == ["a", "c"]
+
+
+def test_another_thread_reads_the_nodes_while_a_node_receives_the_log():
+    class Waiting:
+        def receive_log(self, log):
+            self.seen = (list(log), pool.submit(lambda: list(cluster.nodes)).result(timeout=10))
+
+    node = Waiting()
+    cluster = Raft([node])
+    with ThreadPoolExecutor(1) as pool:
+        cluster.append("x = 1")
+    assert node.seen == (["x = 1"], [node])

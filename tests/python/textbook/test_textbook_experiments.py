@@ -21,16 +21,36 @@ def test_each_phase_has_the_messages_of_the_textbooks(n):
     def each(*kinds):
         return dict.fromkeys(kinds, n - 1)
 
-    assert messages("commit") == each("Prepare", "Vote", "Decided")
-    assert messages("three-phase commit") == each("Prepare", "Vote", "Ready", "Acknowledged", "Decided")
+    assert messages("commit") == each("Prepare", "Vote", "Commit")
+    assert messages("three-phase commit") == each("Prepare", "Vote", "Ready", "Acknowledged", "Commit")
     learning = {"Chosen": n * (n - 1), "Learned": n * (n - 1)}
-    assert messages("paxos") == each("Prepare", "Prepared", "Accept", "Accepted") | learning
+    assert messages("paxos") == each("Prepare", "Promise", "Accept", "Accepted") | learning
     assert sum(messages("ledger")[kind] for kind in ("Propose", "Notarize", "Finalize")) == 2 * n * (n - 1)
     raft = textbook.play("raft", nodes=n, seconds=0.51)
     assert raft.messages["RequestVote"] == raft.messages["Vote"] >= n - 1
     sent = raft.trace.filter(verb="send", start=0.5, end=0.502)
     assert sum(row.kind == "Append" and bool(row.value["entries"]) for row in sent) == n - 1
     assert sum(row.kind == "Appended" for row in sent) == n - 1
+
+
+@pytest.mark.parametrize(
+    ("protocol", "kinds"),
+    [
+        ("paxos", {"Prepare", "Promise"}),
+        ("commit", {"Prepare", "Vote", "Ask", "State", "Abort"}),
+        ("gossip", {"Version", "Value"}),
+    ],
+)
+def test_the_kinds_have_the_players_names(protocol, kinds):
+    request = BEGIN if protocol == "commit" else (*BEGIN, "blue")
+    run = textbook.play(protocol, actions=[request, (0.003, "crash", 1), (0.8, "restart", 1)], seconds=1)
+    assert set(run.messages) == kinds
+
+
+def test_the_heartbeats_of_raft_are_counted_apart_from_its_entries():
+    short, long = (textbook.play("raft", seconds=seconds).messages for seconds in (0.6, 1))
+    assert short["Append"] == long["Append"] > 0
+    assert short["Heartbeat"] < long["Heartbeat"]
 
 
 @pytest.mark.parametrize(
@@ -63,7 +83,7 @@ def test_two_phases_block_without_the_coordinator_and_three_do_not(crash):
     two = textbook.play("commit", actions=actions)
     assert (two.decision, two.decided_at, two.delay) == (None, None, None)
     assert (two.states["n1"]["status"], two.states["n2"]["state"]) == ("down", "blocked")
-    assert "Decided" not in two.messages, "a message that dies with its sender's disk write was never sent"
+    assert "Commit" not in two.messages, "a message that dies with its sender's disk write was never sent"
     assert textbook.play("three-phase commit", actions=actions).decision == "aborted"
 
 
@@ -147,7 +167,7 @@ def test_pandas_takes_a_table_in_which_a_missing_kind_counts_as_zero():
         "committed",
         6,
     ]
-    assert table["Decided"].tolist() == [2, 0]
+    assert table["Commit"].tolist() == [2, 0]
     assert table["delay"].mean() == runs[0].delay
     assert pd.DataFrame(textbook.tabulate([])).empty
 

@@ -347,3 +347,13 @@ def test_a_crashed_node_that_is_told_to_lie_stays_down() -> None:
     ledger.lie("d")
     with pytest.raises(coterie.UnknownOutcomeError):
         ledger.append("x")
+
+
+def test_gossip_converges_if_a_node_changes_its_value_in_place_and_sends_copies():
+    first, second, third = (textbook.Node(number) for number in range(3))
+    first.update_data({})
+    for key in "xyz":
+        first.data[key] = 1
+        second.receive_data(first, dict(first.data))
+        third.receive_data(second, dict(second.data))
+    assert second.data == third.data == {"x": 1, "y": 1, "z": 1}
