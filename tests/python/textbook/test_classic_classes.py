@@ -279,6 +279,11 @@ def ledger_block() -> Any:
     return textbook.LedgerBlock(1, "hash", "parent", ("entry",), {"a": "signature"})
 
 
+def experiment_arguments() -> tuple[Any, ...]:
+    run = textbook.play("commit", seconds=0.01)
+    return run.protocol, run.seed, run.trace, run._events, ("state",), [0.001]
+
+
 TEXTBOOK_ROWS = [
     Row(
         textbook.Node,
@@ -400,6 +405,11 @@ TEXTBOOK_ROWS = [
         calls=(("receive", lambda it: commit(textbook.Coordinator(), it)),),
         copies=("told",),
         results=("told", "committed"),
+    ),
+    Row(
+        textbook.Experiment,
+        arguments=experiment_arguments,
+        observe=lambda it: (str(it), textbook.tabulate([it]), it.states, it.decided_at, list(it.trace)),
     ),
     record_row(textbook.PaxosMessage, lambda: textbook.PaxosMessage("accept", (1, 1), "tea")),
     record_row(textbook.LedgerBlock, ledger_block),
