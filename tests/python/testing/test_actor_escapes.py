@@ -12,6 +12,11 @@ from support.actors.simulation import calm, flaw_of, report_of, running
 pytestmark = pytest.mark.usefixtures("nothing_is_saved")
 
 
+@pytest.mark.parametrize("column", ["max(at) AS current_time", "`current_time`", "[current_date]"])
+def test_a_column_may_have_the_name_of_a_clock(column):
+    assert not _reads_clock(f"SELECT {column} FROM player")
+
+
 @pytest.mark.parametrize(
     "condition",
     [

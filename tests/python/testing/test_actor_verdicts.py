@@ -155,7 +155,8 @@ def test_an_amount_must_not_be_charged_by_the_first_run_alone(price):
     assert "only the first has filled `bank.total`" in flaw_of(test, "runs-differ")
 
 
-def test_the_first_run_alone_may_fill_an_argument_that_the_test_never_reads():
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_the_first_run_alone_may_fill_an_argument_that_the_test_never_reads(is_wrapped):
     @functools.cache
     def load():
         return ["loading the model"]
@@ -167,7 +168,10 @@ def test_the_first_run_alone_may_fill_an_argument_that_the_test_never_reads():
     @calm
     def test(world):
         log = []
-        world.start(predict, log)
+        if is_wrapped:
+            world.start(functools.partial(predict, log))
+        else:
+            world.start(predict, log)
         world.run()
 
     test()

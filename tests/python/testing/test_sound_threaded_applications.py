@@ -7,9 +7,10 @@ import queue
 import sqlite3
 import threading
 import time
-from collections import OrderedDict, deque
+from collections import OrderedDict, defaultdict, deque
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
+from dataclasses import dataclass, field
 
 import pytest
 
@@ -48,6 +49,41 @@ def test_a_lock_from_a_fixture_guards_the_stock(world, stock):
     world.start(in_pool, stock.sell, ["ann", "bob", "cy"])
     world.run()
     assert len(stock.sold) == 2
+
+
+@dataclass
+class Tally:
+    lock: object = field(default_factory=threading.Lock)
+    locks: dict = field(default_factory=functools.partial(defaultdict, threading.RLock))
+    count: int = 0
+
+    def add(self):
+        count = self.count
+        self.count = count + 1
+
+    def in_block(self, _):
+        with self.lock:
+            self.add()
+
+    def by_key(self, key):
+        with self.locks[key.lower()]:
+            self.add()
+
+    def by_hand(self, _):
+        self.lock.acquire()
+        try:
+            self.add()
+        finally:
+            self.lock.release()
+
+
+@pytest.mark.parametrize("method", ["in_block", "by_key", "by_hand"])
+@actors(seeds=20, faults=[])
+def test_a_lock_that_is_not_simulated_guards_a_method(world, method):
+    tally = Tally()
+    world.start(in_pool, getattr(tally, method), "aA")
+    world.run()
+    assert tally.count == 2
 
 
 class Cache:

@@ -50,11 +50,11 @@ class Readings:
                 yield ast.unparse(path.nodes[-1])
 
 
-def _arguments_of_actors(expression: ast.AST) -> Iterator[ast.expr]:
+def _arguments_of_actors(expression: ast.AST) -> Iterator[ast.AST]:
     """Yield what a test hands to `world.start`, which is not reading it."""
     for node in ast.walk(expression):
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.func.attr == "start":
-            yield from node.args
+            yield from (it for argument in node.args for it in ast.walk(argument))
 
 
 def _is_filled(access: Access) -> bool:

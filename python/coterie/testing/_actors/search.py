@@ -117,8 +117,8 @@ def actors(
 
     **Threads.** The threads of one actor can also switch before any other statement of your code, and between the
     calls of a statement. No other actor runs, and no fault strikes, until the interrupted function has gone on.
-    This does not happen in finalizers, in functions that Coterie, SQLite or `logging` calls back, or while a library
-    holds a lock that it has created before the test.
+    This does not happen in finalizers, in functions that Coterie, SQLite or `logging` calls back, while a thread
+    holds a lock that is not simulated, or in a ``with`` block whose manager is computed, as by a call.
 
     **Long leases.** A pause or an outage can outlast a `ttl` of up to a fifth of `seconds`, by default two minutes.
     It makes a lock with a longer `ttl` expire early instead. A pause does the same to an expiring key that an actor

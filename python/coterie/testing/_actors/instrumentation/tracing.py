@@ -8,12 +8,10 @@ they call, so that a test's model of a service is as atomic as the service. The 
 
 from __future__ import annotations
 
-import _thread
 import ast
 import functools
 import inspect
 import sys
-import threading
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
 from types import CodeType, FrameType, FunctionType, MethodType, ModuleType
@@ -22,6 +20,7 @@ from typing import Any
 from coterie._base.inspection.bytecode import global_names
 from coterie._base.inspection.objects import read_namespace
 from coterie.testing._actors.instrumentation.effects import Effects
+from coterie.testing._actors.instrumentation.real_locks import RealLocks, names_held_lock
 from coterie.testing._actors.simulator.events import Site, callers, is_written_by_user
 from coterie.testing._actors.simulator.objects import attribute_of, contents_of, is_a, is_users
 from coterie.testing._actors.simulator.plans import Step
@@ -68,6 +67,7 @@ class Tracer:
         self._statements: dict[int, Statement | None] = {}
         # The functions that are interruptible only because they use a database, by the ids of their code.
         self._database_users: set[int] = set()
+        self._real_locks = RealLocks()
 
     def add_function(self, thread: Thread, function: object) -> None:
         """Make a function interruptible in a thread's process."""
@@ -110,6 +110,7 @@ class Tracer:
     def on_start(self, thread: Thread, frame: FrameType) -> None:
         """Note that a function of the application begins."""
         self._statements[id(frame)] = None
+        self._real_locks.on_start(frame)
         # A method, or a function that the test defines, may be a model.
         is_of_module = frame.f_code.co_qualname.isidentifier()
         if is_of_module and frame.f_back and frame.f_back.f_globals.get("__name__") in _THREADS:
@@ -164,14 +165,13 @@ class Tracer:
                 # A request or a statement may be under way, as for a method of a shared object or a function of SQLite.
                 if is_atomic and (module == _SQLITE or not module.startswith("coterie.testing.")):
                     return False
-            elif (
-                module not in _THREADS
-                and not self._packages.is_application(caller)
-                and _holds_real_lock(caller)
-            ):
+            elif self._packages.is_application(caller):
+                if self._real_locks.is_in_block(caller):
+                    return False
+            elif module not in _THREADS and names_held_lock(caller):
                 return False
             is_atomic = is_atomic and not self._is_named(thread, caller)
-        return True
+        return not self._real_locks.has_acquired(thread)
 
     def _part(
         self, thread: Thread, frame: FrameType, line: int, action: str, following: Iterable[ast.AST]
@@ -201,6 +201,7 @@ class Tracer:
         is_part = is_between_steps and self._part(
             thread, frame, statement.line, "before", statement.expressions
         )
+        self._real_locks.on_statement(thread, frame, statement)
         if is_part and statement.is_step:
             self._simulation.record(thread.name, "part", Site(code.co_filename, statement.line))
         if self._effects is not None:
@@ -232,25 +233,6 @@ class Tracer:
 
 def _trace(frame: FrameType) -> None:
     monitor.trace(frame, has_calls=bool(calls_of(frame.f_code)))
-
-
-def _holds_real_lock(frame: FrameType) -> bool:
-    """Return whether a library's function names a held lock from before the test, at which a thread would be stuck."""
-    variables = frame.f_locals
-    owner = variables.get("self", variables.get("cls"))
-    names = frame.f_code.co_names
-    values = [
-        *variables.values(),
-        *map(frame.f_globals.get, names),
-        *(attribute_of(owner, it) for it in names),
-    ]
-    for value in values:
-        lock = attribute_of(value, "_lock") if is_a(value, threading.Condition) else value
-        if type(lock) is _thread.LockType and lock.locked():
-            return True
-        if type(lock) is _thread.RLock and attribute_of(lock, "_is_owned")(lock):
-            return True
-    return False
 
 
 def _class_of_method(frame: FrameType) -> type | None:

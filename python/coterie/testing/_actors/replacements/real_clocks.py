@@ -20,6 +20,8 @@ _SQL_TOKEN = re.compile(
       | (?:date|time|datetime|julianday|unixepoch) (?= \s* \( \s* (?: 'now' | "now" | 'subsec' | \) ) )
       | strftime (?= \s* \( \s* '[^']*' \s* (?: , \s* 'now' | \) ) )
     )
+    # A column or an alias may have the name of a clock.
+    | `[^`]*` | (?<!\w) \[\w+\] | AS \s+ current_\w+
     | '[^']*' | "[^"]*" | --.* | /\*(?s:.*?)\*/ | %\(\w+\) | \w+ | [();]
     """,
     re.IGNORECASE | re.VERBOSE,
