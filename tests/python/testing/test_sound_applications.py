@@ -159,7 +159,7 @@ def test_a_memo_spares_later_runs_the_calls_of_a_service():
 
 def test_settings_are_loaded_once_from_a_mock():
     vault = mock.Mock()
-    settings = functools.cache(lambda: vault.load())
+    settings = functools.cache(lambda: vault.load())  # noqa: PLW0108 - each run replaces `load`
 
     def greet(name, send):
         send(f"{settings()['greeting']}, {name}")

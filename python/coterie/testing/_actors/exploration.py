@@ -155,8 +155,15 @@ def _faults_at(
     step = point.step
     if point.has_rival and step.action not in ("sleep", "close"):
         yield _switch(point, end)
-    if step.is_atomic:
-        return
+    if not step.is_atomic:
+        yield from _failures_at(point, kinds, pause, keys)
+
+
+def _failures_at(
+    point: Point, kinds: Collection[FaultKind], pause: float | None, keys: Collection[str]
+) -> Iterator[ActorFault]:
+    """Yield the faults other than switches."""
+    step = point.step
     if step.action == "answer":
         if "pause" in kinds:
             yield _fault("pause", step, _LATE_ANSWER)
