@@ -19,6 +19,7 @@ OPTIONAL = (
     "coterie.limits",
     "coterie.array",
     "coterie.ml",
+    "coterie.bag._unfused",
     "coterie.balance.httpx",
     "coterie.balance.requests",
     "coterie._distributed.dask",

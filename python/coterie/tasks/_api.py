@@ -26,7 +26,10 @@ from coterie._cluster.recipes.queues.backlog import checked_delay
 from coterie._cluster.recipes.queues.queues_sync import WorkQueue
 from coterie._cluster.recipes.queues.survey import TaskCounts
 from coterie.exceptions import ConfigError
-from coterie.tasks import _framework as framework
+from coterie.tasks import (
+    _drained_jobs,  # noqa: F401 - it must see the jobs that a test enqueues before its first drain
+    _framework as framework,
+)
 from coterie.tasks._batches import transaction_holds
 from coterie.tasks._cells import may_replace_task, note_task, with_hook
 from coterie.tasks._counts import count_tasks
