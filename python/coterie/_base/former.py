@@ -23,7 +23,6 @@ PICKLED_PATHS = {
         f"_cluster.recipes.caches.{twin}.caches:{_CACHE_NAMES}": f"_cluster.recipes.caches.caches_{suffix}"
         for twin, suffix in _TWINS.items()
     },
-    "_cluster.recipes.caches.results:Budget": "_cluster.recipes.caches.budgets",
     "_cluster.recipes.results:Method": "_cluster.recipes.caches.results",
     "_cluster.recipes.synchronous.mirrors:Source": "_cluster.recipes.followers_sync",
     "_cluster.recipes.synchronous.objects:_unpickled": "_cluster.recipes.objects.objects_sync",

@@ -27,8 +27,8 @@ from coterie._cluster.recipes.queues.queues_sync import WorkQueue
 from coterie._cluster.recipes.queues.survey import TaskCounts
 from coterie.exceptions import ConfigError
 from coterie.tasks import (
-    _drained_jobs,  # noqa: F401 - it must see the jobs that a test enqueues before its first drain
     _framework as framework,
+    _tested_jobs,  # noqa: F401 - it must see the jobs that a test enqueues before its first drain
 )
 from coterie.tasks._batches import transaction_holds
 from coterie.tasks._cells import may_replace_task, note_task, with_hook

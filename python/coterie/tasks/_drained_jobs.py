@@ -3,29 +3,22 @@
 from __future__ import annotations
 
 import itertools
-import os
 import sys
-from collections import defaultdict
-from collections.abc import Sequence
 from queue import Empty
 
 from coterie._base import simulated
-from coterie._base.borrowed import stdlib
 from coterie._cluster.client.connections import origin_of
 from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.client.values import Entry
-from coterie._cluster.recipes.queues.backlog import Layout, StoredItem
+from coterie._cluster.recipes.queues.backlog import StoredItem
 from coterie._cluster.recipes.queues.queues_sync import WorkItem
 from coterie._cluster.recipes.queues.scheduling import Backlog, Profile, new_request
-from coterie._cluster.recipes.queues.tested import enqueue_listeners
 from coterie._cluster.recipes.queues.workers import take_exactly, take_nothing
-from coterie.tasks import _framework as framework
 from coterie.tasks._store import JobStore
+from coterie.tasks._tested_jobs import is_testing, tested_items
 
 #: A list of at least this many jobs is not read again for each job, because that would take quadratic time.
 REREAD_MAX = 100
-# For the prefix of each queue, the names of the items that this process has enqueued in tests, oldest first.
-_tested_items = defaultdict[bytes, dict[bytes, None]](dict)
 
 
 class AllJobs:
@@ -127,33 +120,11 @@ class TestedJobs(AllJobs):
 
 
 def _tested_names(store: JobStore) -> dict[bytes, None]:
-    return _tested_items[store.keys.prefix]
+    return tested_items[store.keys.prefix]
 
 
 def jobs_to_drain(store: JobStore, *, ignores_rates: bool) -> AllJobs:
     """Return the jobs of a store that a drain may run."""
     is_real = simulated.current.process is None and origin_of(context_of(store.client).core) is not None
-    kind = TestedJobs if is_real and _is_testing() else AllJobs
+    kind = TestedJobs if is_real and is_testing() else AllJobs
     return kind(store, ignores_rates=ignores_rates)
-
-
-def _is_testing() -> bool:
-    """Return whether pytest, unittest or the framework runs tests in this process."""
-    if _IS_IMPORTED_UNDER_PYTEST or _is_pytest_running():
-        return True
-    return "unittest" in sys.modules and (stdlib.is_unittest_running() or framework.is_testing())
-
-
-def _is_pytest_running() -> bool:
-    # The programs that a test starts inherit the variables. Before version 8.2, pytest sets only the second.
-    return "pytest" in sys.modules and ("PYTEST_VERSION" in os.environ or "PYTEST_CURRENT_TEST" in os.environ)
-
-
-def _remember_if_tested(keys: Layout, names: Sequence[str]) -> None:
-    if _is_testing():
-        _tested_items[keys.prefix].update(dict.fromkeys(name.encode() for name in names))
-
-
-# A test may clear the environment.
-_IS_IMPORTED_UNDER_PYTEST = _is_pytest_running()
-enqueue_listeners.append(_remember_if_tested)

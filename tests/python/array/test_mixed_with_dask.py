@@ -129,7 +129,7 @@ def test_blocks_that_cannot_be_kept_are_an_error(compute, draw, monkeypatch, tmp
 
 
 @pytest.mark.slow
-@pytest.mark.ci
+@pytest.mark.requires(package="distributed")
 class TestOnACluster:
     @pytest.fixture(scope="class", autouse=True)
     @classmethod

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import os
 import random
+from importlib import import_module
 from math import inf
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, SupportsIndex
 
-from coterie._base.former import keep_pickled_paths
 from coterie._base.sizes import parse_bytes
 from coterie._cluster.client.arguments import refused
 
@@ -32,6 +32,9 @@ class Budget:
     each time it has stored a quarter of the budget, and evicts results until a quarter of the budget is free.
     """
 
+    # The path that the previous release reads in pickles. `PICKLED_PATHS` would import that module at once.
+    __module__ = "coterie._cluster.recipes.caches.results"
+
     def __init__(self, budget: int | str) -> None:
         try:
             self._bytes = 0 if isinstance(budget, bool) else parse_bytes(budget)
@@ -46,6 +49,10 @@ class Budget:
         # A process id, and the fraction of the budget which that process has stored since its last eviction.
         self._process = 0
         self._used = 0.0
+
+    def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[Any, ...]:
+        import_module(self.__module__)  # otherwise cloudpickle sends the class by value
+        return super().__reduce_ex__(protocol)
 
     @property
     def limit(self) -> float:
@@ -81,6 +88,3 @@ class Budget:
 def size_of(key: str | bytes, value: bytes) -> int:
     """Return how many bytes of the budget an entry uses."""
     return len(key) + len(value) + _KEY_OVERHEAD
-
-
-keep_pickled_paths(__name__)
