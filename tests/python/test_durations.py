@@ -24,7 +24,7 @@ AMOUNTS = {
 MOMENTS = {"now", "at", "start", "end", "sent", "deadline"}
 NUMERICAL = ("coterie.array", "coterie.ml")
 # Users get these objects from a method, which converts the duration.
-MADE_BY_METHODS = {"Client", "KeyValue", "KeyLease", "Members", "Roles", "Transaction", "Lease"}
+MADE_BY_METHODS = {"Client", "KeyValue", "KeyLease", "Members", "Roles", "Transaction", "Lease", "Experiment"}
 
 
 def floats(function):

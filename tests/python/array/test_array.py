@@ -86,7 +86,7 @@ def test_functions_may_change_the_shape_of_blocks() -> None:
     ]
     assert x.map_blocks(lambda block: block[..., None], new_axis=2, dtype=int).shape == (3, 4, 1)
     with pytest.raises(ValueError, match=r"gave an array of shape \(1, 2\).*chunks= says"):
-        x.map_blocks(lambda block: block[:, :2], dtype=int).sum().compute()
+        x.map_blocks(lambda block: block[:, :2], dtype=int).mean().compute()
     with pytest.raises(ValueError, match="say it with dtype="):
         x.map_blocks(lambda block: block[:, 3])
     # The lengths of the blocks may be unknown until they are computed.

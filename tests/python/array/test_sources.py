@@ -483,7 +483,7 @@ def test_blocks_that_are_not_as_promised_are_refused_and_not_reshaped_or_rounded
 ) -> None:
     x = da.arange(12, chunks=12).reshape(4, 3).rechunk((2, 3))
     with pytest.raises((TypeError, ValueError), match=match):
-        x.map_blocks(function, **settings).sum().compute()
+        x.map_blocks(function, **settings).mean().compute()
 
 
 DISTRIBUTIONS = """

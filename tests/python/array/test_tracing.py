@@ -256,5 +256,5 @@ def test_a_wrong_shape_or_dtype_is_refused_for_traceable_functions_too(traced: l
     with pytest.raises(TypeError, match="not those of the promised dtype"):
         x.map_blocks(lambda block: block / 4, dtype=int).compute()
     with pytest.raises(ValueError, match="should have the shape"):
-        x.map_blocks(lambda block: block[1:] * 2, dtype=float).sum().compute()
+        x.map_blocks(lambda block: block[1:] * 2, dtype=float).mean().compute()
     assert True not in traced
