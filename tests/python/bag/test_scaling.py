@@ -92,7 +92,7 @@ def test_the_streams_of_a_shuffle_grow_with_the_partitions() -> None:
     for moved in (numbers.groupby(abs), numbers.sort()):
         tasks = {task for step in _tasks.steps(moved._expressions) for task in step}
         (shuffle,) = (task for task in tasks if task.count > 1)
-        pieces = [piece for column in _plans.rounds(shuffle) for piece in column]
+        pieces = [piece for column in _plans.rounds(shuffle, lambda _: False) for piece in column]
         tasks |= {task for step in _tasks.steps(pieces) for task in step}
         assert sum(task.count for task in tasks) < 30_000
 
