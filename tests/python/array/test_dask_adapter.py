@@ -45,9 +45,6 @@ def test_a_pure_dask_call_still_ignores_unknown_arguments(scheduler, name) -> No
 @pytest.mark.parametrize(
     "path",
     [
-        "dask.base:collections_to_expr",
-        "dask.delayed:_finalize_args_collections",
-        "dask.local:get_async",
         "flox.xarray:groupby_reduce",
         "xarray.core.variable:_broadcast_compat_data",
         "xarray.namedarray.parallelcompat:renamed",

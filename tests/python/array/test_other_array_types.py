@@ -124,6 +124,7 @@ def test_arrays_of_dask_stay_lazy_and_give_its_values_chunks_and_reads(name, arg
             # For a running sum of all elements, Dask takes the number of chunks as their length.
             is_comparable = isinstance(one, da.Array) and (name, arguments) != ("cumsum", "x")
             is_comparable &= not name.endswith(("roll", "fftshift"))  # they keep their input's chunks
+            is_comparable &= name not in ("sort", "argsort")  # Dask also divides the other axes anew
             if is_comparable and hasattr(other, "chunks") and not math.isnan(other.size + one.size):
                 assert one.chunks == other.chunks
 

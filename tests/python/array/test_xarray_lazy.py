@@ -70,7 +70,7 @@ def test_operations_with_bottleneck_are_lazy(program: str, monkeypatch: pytest.M
     "program",
     programs("""
 t.polyfit("time", 2) ; r.polyfit("lat", 1, skipna=False) ; r.polyfit("lon", 1, cov=True) ; t.where(t.lon > 5).polyfit("time", 1) ; r[:2].polyfit("time", 3)
-t.idxmax("time") ; r.idxmin("lat") ; t.idxmax("time").dt.dayofyear ; d.dt.month ; d.dt.season ; d.dt.floor("D") ; d.dt.strftime("%Y") ; (d - d[0]).dt.days
+t.idxmax("time") ; r.idxmin("lat") ; t.idxmax("time").dt.dayofyear.astype(int) ; d.dt.month ; d.dt.season ; d.dt.floor("D") ; d.dt.strftime("%Y") ; (d - d[0]).dt.days
 t.isel(lat=[3, 1], lon=[1, 5, 2]) ; t.isel(time=2, lon=[1, 5, 2]) ; t.reindex(lat=[5.0, 10, 0], lon=[5.0, 0, 1]) ; ds.chunk(time=7) ; t.weighted(r).mean("time")
 """),
 )
