@@ -563,6 +563,7 @@ def test_worlds_without_brackets_has_its_defaults(project: Project) -> None:
 
         @coterie.testing.worlds
         def test_there_is_a_leader(world):
+            world.run(1)
             assert len(world.nodes) == 3
         """,
     )
