@@ -12,17 +12,27 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import pytest
+
 import coterie
+from coterie._cluster.operations.certificates import issue
 from coterie.tasks import Tasks
-from support.browser import MARKUP, open_browser
+from support.browser import MARKUP, Browser, open_browser
+from support.cluster.dashboards import SECRET, fail_jobs, paste, running_job
 from support.waiting import TIMEOUT, eventually
 
 
 @contextlib.contextmanager
 def dashboard(cluster: coterie.Cluster, directory: Path) -> Iterator[tuple[str, subprocess.Popen[str]]]:
-    (secret := directory / "secret").write_bytes(cluster.secret)
-    command = [sys.executable, "-m", "coterie", "dashboard", cluster.url, "--secret-file", str(secret)]
-    with subprocess.Popen([*command, "--timeout", "10"], stdout=subprocess.PIPE, text=True) as process:
+    (directory / "secret").write_bytes(cluster.secret)
+    with serving(directory, cluster.url, "--secret-file", "secret") as served:
+        yield served
+
+
+@contextlib.contextmanager
+def serving(directory: Path, *words: str) -> Iterator[tuple[str, subprocess.Popen[str]]]:
+    command = [sys.executable, "-m", "coterie", "dashboard", *words, "--timeout", "10"]
+    with subprocess.Popen(command, cwd=directory, stdout=subprocess.PIPE, text=True) as process:
         try:
             yield process.stdout.readline().strip(), process
         finally:
@@ -43,16 +53,17 @@ def test_the_dashboard_follows_a_cluster_in_a_browser(tmp_path: Path) -> None:
         term = election.campaign(MARKUP)
         browser.call("Page.navigate", url=url)
         browser.wait_for("members", "leader")
-        browser.wait_for("locks", f"{MARKUP} election {MARKUP} · token {term}")
+        browser.wait_for("locks", f"{MARKUP} election {MARKUP} · ")
+        browser.wait_for("locks", f"token {term}")
         with client.lock("door", ttl=600) as door:
             browser.wait_for(
-                "locks", f"token {door.token} {socket.gethostname()}, process {os.getpid()} asked at "
+                "locks", f"{socket.gethostname()}, process {os.getpid()} token {door.token} · asked at "
             )
-        browser.wait_for("queues", f"{MARKUP} 1 none 0")
+        browser.wait_for("queues", f"{MARKUP} 1 0 0 none")
         tasks = Tasks("shop", client, ttl=600)
         job = tasks.task(lambda: None, name=MARKUP).enqueue()
         with tasks.queue as jobs, jobs.get():
-            browser.wait_for("workers", f"shop {socket.gethostname()}, process {os.getpid()} since ")
+            browser.wait_for("workers", f"{socket.gethostname()}, process {os.getpid()} since ")
             browser.wait_for("workers", f"{MARKUP} · try 1 · {job.id} 1")
             assert browser.evaluate("document.querySelectorAll('img, b').length") == 0
         browser.wait_for("services", f"web {MARKUP}")
@@ -63,10 +74,11 @@ def test_the_dashboard_follows_a_cluster_in_a_browser(tmp_path: Path) -> None:
         # It updates by itself, and filters while the user types.
         client.queue("mails").put("")
         browser.wait_for("queues", "mails 1")
-        eventually(lambda: browser.evaluate("document.querySelectorAll('polyline').length"))
+        eventually(lambda: browser.evaluate("document.querySelectorAll('.curve').length"))
         browser.evaluate("document.getElementById('search').focus()")
-        browser.call("Input.insertText", text="ma")
-        browser.wait_for("queues", "Oldest due mails 1")
+        browser.call("Input.insertText", text="MA")
+        browser.wait_for("queues", "Why they wait mails 1")
+        browser.wait_for("locks", 'Nothing matches "MA".')
 
         browser.call(
             "Emulation.setDeviceMetricsOverride", width=360, height=700, deviceScaleFactor=1, mobile=False
@@ -86,7 +98,7 @@ def test_the_dashboard_follows_a_cluster_in_a_browser(tmp_path: Path) -> None:
         browser.wait_for("members", f"n1 {cluster._addresses[1]} voter no answer")
         browser.wait_for("members", f"n2 {cluster._addresses[2]} voter no leader")
         browser.wait_for("trouble", "needs a leader and a majority")
-        assert browser.evaluate("document.querySelector('#queues.stale td').innerText") == "mails"
+        assert browser.evaluate("document.querySelector('#queues.stale td').textContent") == "mails"
 
         # No script has failed, the policy has refused nothing, and nothing came from elsewhere.
         events = [(event["method"], event["params"]) for event in browser.events]
@@ -98,6 +110,9 @@ def test_the_dashboard_follows_a_cluster_in_a_browser(tmp_path: Path) -> None:
             "",
             "page.css",
             "page.js",
+            "queue.js",
+            "chart.js",
+            "elements.js",
             "state",
         }
 
@@ -119,7 +134,7 @@ def test_the_page_names_waiters_and_notices_a_server_that_hangs(tmp_path: Path) 
         eventually(lambda: len(client.locks()) == 2)
         browser.call("Page.navigate", url=url)
         token = client.locks()[1].token
-        browser.wait_for("locks", f"token {token} {socket.gethostname()}, process {os.getpid()} asked at ")
+        browser.wait_for("locks", f"{socket.gethostname()}, process {os.getpid()} token {token} · asked at ")
         widths = browser.evaluate("[...document.querySelectorAll('#locks td')].map((it) => it.offsetWidth)")
         assert max(widths) < 2 * min(widths)
         assert browser.evaluate("document.getElementById('services').innerText") == "None"
@@ -130,3 +145,140 @@ def test_the_page_names_waiters_and_notices_a_server_that_hangs(tmp_path: Path) 
         process.send_signal(signal.SIGCONT)
         browser.wait_for("summary", "revision")
         assert browser.evaluate("document.querySelectorAll('.stale').length") == 0
+
+
+def press(browser: Browser, key: str) -> None:
+    for kind in ("keyDown", "keyUp"):
+        browser.call("Input.dispatchKeyEvent", type=kind, key=key)
+
+
+def assert_only_text(browser: Browser) -> None:
+    """No name has become an element, no script has failed, and the policy has refused nothing."""
+    assert browser.evaluate("document.querySelectorAll('img, b').length") == 0
+    assert [
+        it for it in browser.events if it["method"] in ("Runtime.exceptionThrown", "Log.entryAdded")
+    ] == []
+
+
+@pytest.mark.ci
+def test_the_view_of_a_queue_tells_what_its_jobs_are_doing(tmp_path: Path) -> None:
+    with (
+        open_browser(tmp_path / "browser") as browser,
+        coterie.Cluster(1) as cluster,
+        cluster.connect(timeout=TIMEOUT) as client,
+        dashboard(cluster, tmp_path) as (url, _),
+    ):
+        tasks = Tasks(MARKUP, client, ttl=600)
+        [failed] = fail_jobs(tasks, f"{MARKUP}charge")
+        send = tasks.task(lambda _: None, name=MARKUP)
+        send.pause()
+        with running_job(tasks, f"{MARKUP}export", {"rows": 40, "file": SECRET}) as job:
+            send.enqueue(SECRET)
+            browser.call("Page.navigate", url=url)
+            browser.wait_for("health", "1 finding")
+            browser.wait_for("findings", f"the task '{MARKUP}' of the queue '{MARKUP}' is paused")
+            browser.wait_for("queues", "paused: 1")
+            browser.evaluate("document.querySelector('#queues .bad').click()")
+            browser.wait_for("totals", f"{MARKUP} Waiting 1 Running 1 Failed 1 Workers 1")
+            browser.wait_for("tasks", f"{MARKUP} paused 1 0 0")
+            browser.wait_for(
+                "running", f"{MARKUP}export {job.id} {socket.gethostname()}, process {os.getpid()} 1"
+            )
+            assert browser.evaluate("document.querySelector('#running td:last-child').innerText") == "40"
+            browser.wait_for("failures", f"{MARKUP}charge KeyError after 2 tries")
+            assert SECRET not in browser.evaluate("document.documentElement.outerHTML")
+
+            # The chart keeps the focus while it grows, and tells the value of a point.
+            browser.evaluate("document.querySelector('#backlog .plot').focus()")
+            send.enqueue_many([(SECRET,)] * 4)
+            browser.wait_for("backlog", "Waiting jobs 5 growing: up 4")
+            press(browser, "Home")
+            browser.wait_for("backlog", "Waiting jobs 1 at ")
+            box = browser.evaluate("document.activeElement.getBoundingClientRect().toJSON()")
+            browser.call("Input.dispatchMouseEvent", type="mouseMoved", x=box["right"] - 1, y=box["top"] + 9)
+            browser.wait_for("backlog", "Waiting jobs 5 at ")
+            browser.wait_for("backlog", "1 running · 1 failed 6 3 0 ")
+
+        browser.call(
+            "Browser.grantPermissions", permissions=["clipboardReadWrite", "clipboardSanitizedWrite"]
+        )
+        browser.call("Emulation.setFocusEmulationEnabled", enabled=True)
+        browser.evaluate("document.querySelectorAll('.failure button')[1].click()")
+        eventually(lambda: "--retry" in (browser.evaluate("navigator.clipboard.readText()") or ""))
+        assert (
+            paste(browser.evaluate("navigator.clipboard.readText()"), tmp_path / "other") == "retried 1 job\n"
+        )
+        assert failed.status() == "waiting"
+        assert_only_text(browser)
+
+
+def test_a_role_with_a_certificate_sees_the_values_of_its_own_queue(tmp_path: Path) -> None:
+    member_tls = issue(tmp_path, "a")
+    issue(tmp_path, "ann")
+    options = "--tls-certificate=ann.pem", "--tls-key=ann-key.pem", f"--tls-authority={member_tls[2].name}"
+    with (
+        open_browser(tmp_path / "browser") as browser,
+        coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path / "data", tls=member_tls) as member,
+        coterie.connect(member.url, tls=member_tls, timeout=TIMEOUT) as client,
+    ):
+        [failed] = fail_jobs(Tasks("shop", client), "charge", value=MARKUP)
+        fail_jobs(Tasks("hidden", client), "charge")
+        client.roles.grant("ann", read=["coterie/queue/shop/"], write=["coterie/queue/shop/"])
+        client.roles.enable()
+        with serving(tmp_path, member.url, *options, "--show-values") as (url, _):
+            browser.call("Page.navigate", url=url)
+            browser.wait_for("queues", "shop 0 0 1")
+            browser.wait_for("summary", "your roles may hide queues")
+            assert "hidden" not in browser.evaluate("document.body.innerText")
+            browser.evaluate("document.querySelector('#queues a').click()")
+            browser.wait_for("failures", f"(\"{MARKUP}\") KeyError: '{MARKUP}' Traceback")
+            browser.evaluate("document.querySelector('summary').click()")
+            # The traceback stays open while another failure arrives.
+            fail_jobs(Tasks("shop", client), "refund", value="")
+            browser.wait_for("failures", "refund")
+            browser.wait_for("failures", "raise KeyError(card)")
+            commands = browser.evaluate(
+                "[...document.querySelectorAll('.failure code')].map((it) => it.innerText)"
+            )
+            assert MARKUP in paste(commands[3], tmp_path / "other")
+            assert paste(commands[5], tmp_path / "other") == "discarded 1 job\n"
+            assert failed.status() == "unknown"
+            browser.evaluate("location.hash = 'queue=hidden'")
+            browser.wait_for("totals", "you may not read it")
+            assert SECRET not in browser.evaluate("document.documentElement.outerHTML")
+            assert_only_text(browser)
+
+
+def test_rows_keep_the_focus_are_counted_and_fit_a_phone(tmp_path: Path) -> None:
+    with (
+        open_browser(tmp_path / "browser") as browser,
+        coterie.Cluster(1) as cluster,
+        cluster.connect(timeout=TIMEOUT) as client,
+    ):
+        locks = [client.lock(f"nightly-report-for-customer-{number}", ttl=600) for number in range(12)]
+        for lock in locks:
+            lock.acquire()
+        client.kv.put("m/1", "")
+        client.queue("m").put("", delay=3600)
+        browser.call("Page.navigate", url=cluster.dashboard())
+        browser.wait_for("locks-count", "12")
+        browser.wait_for("health", "Healthy")
+        for id, add in (
+            ("keys", lambda: client.kv.put("a/1", "")),
+            ("queues", lambda: client.queue("a").put("")),
+        ):
+            browser.evaluate(f"[...document.querySelectorAll('#{id} td a')].at(-1).focus()")
+            add()
+            browser.wait_for(id, "Revision a/ 1" if id == "keys" else "wait a 1")
+            assert browser.evaluate("document.activeElement.innerText").rstrip("/") == "m"
+        browser.wait_for("findings", "1 due item, but no consumer")
+
+        browser.call(
+            "Emulation.setDeviceMetricsOverride", width=360, height=700, deviceScaleFactor=1, mobile=False
+        )
+        name = "document.querySelector('#locks td')"
+        assert browser.evaluate(f"{name}.offsetWidth") > 250
+        browser.evaluate("location.hash = 'queue=a'")
+        browser.wait_for("tasks", "no worker: 1")
+        assert browser.evaluate("document.documentElement.scrollWidth") <= 360
+        assert_only_text(browser)

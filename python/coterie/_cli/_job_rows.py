@@ -10,7 +10,7 @@ from typing import Any
 from coterie._cluster.recipes.queues.backlog import PARKED, StoredItem, line_of, refusal_in, rules_of
 from coterie._cluster.recipes.queues.survey import TaskCounts
 from coterie.tasks._counts import count_tasks, paused_tasks
-from coterie.tasks._records import JobInfo, failures_of, list_jobs
+from coterie.tasks._records import JobInfo, failure_of, failures_of, list_jobs
 from coterie.tasks._store import JobStore
 
 #: A job as --json prints it.
@@ -21,15 +21,36 @@ _WAITS_FOR = {"rate": "turn", "concurrency": "concurrency", "no worker": "worker
 _NEVER = datetime.fromtimestamp(0, UTC)
 
 
-def read_rows(store: JobStore, status: str) -> list[JobRow]:
-    """Return the jobs with a status, in the order in which they are printed."""
+def read_rows(store: JobStore, status: str, ids: list[str] | None) -> list[JobRow]:
+    """Return the jobs with a status, in the order in which they are printed. With `ids`, return only those."""
+    if not ids:
+        return _all_rows(store, status)
+    names = dict.fromkeys(map(job_name, ids))
+    if status != "failed":
+        return [row for row in _all_rows(store, status) if job_name(row["id"]) in names]
+    # A queue may have very many failures, so read only these.
+    kv = store.client.kv
+    entries = filter(None, (kv.entry(store.key("failed", name)) for name in names))
+    rows = []
+    for item in sorted(map(StoredItem.of, entries), key=lambda item: item.created):
+        last_try = json.loads(kv.get(store.keys.traces + item.name, b"{}"))
+        rows.append(_row(store, failure_of(store, item, last_try)._asdict()))
+    return rows
+
+
+def job_name(id: str) -> str:
+    """Return the id of a job without the name of its queue, which Django's ids begin with."""
+    return id.rpartition("-")[2]
+
+
+def _all_rows(store: JobStore, status: str) -> list[JobRow]:
     if status == "failed":
         return [_row(store, failure._asdict()) for failure in failures_of(store)]
     infos = [*list_jobs(store, status, None, "")]
     if status in ("waiting", "running"):
         return _live_rows(store, infos)
     if status == "done" and store.keeps_history:
-        histories = store.read_values([store.key("history", _name(info)).encode() for info in infos])
+        histories = store.read_values([store.key("history", job_name(info.id)).encode() for info in infos])
         infos = [*map(_with_history, infos, histories)]
     infos.sort(key=lambda info: info.finished_at or _NEVER)
     return [_row(store, info._asdict()) for info in infos]
@@ -43,11 +64,6 @@ def _row(store: JobStore, fields: JobRow) -> JobRow:
     if "due_at" in row:
         row["due"] = row.pop("due_at")
     return row
-
-
-def _name(info: JobInfo) -> str:
-    """Return the id of a job without the name of its queue, which Django's ids begin with."""
-    return info.id.rpartition("-")[2]
 
 
 def _with_history(info: JobInfo, history: bytes | None) -> JobInfo:
@@ -65,7 +81,7 @@ def _live_rows(store: JobStore, infos: list[JobInfo]) -> list[JobRow]:
     """Add what only the items tell: the order of the jobs, their lines, and what they wait for."""
     entries = [entry for prefix in store.keys.item_prefixes for entry in store.client.kv.range(prefix)]
     items = {item.name.decode(errors="replace"): item for item in sorted(map(StoredItem.of, entries))}
-    by_name = {_name(info): info for info in infos}
+    by_name = {job_name(info.id): info for info in infos}
     counts, paused = count_tasks(store), paused_tasks(store)
     rows = []
     for name, item in items.items():

@@ -20,18 +20,22 @@ lease.
 Limits:
 - A table shows 50 names, and the first 200 bytes of each name.
 - It lists 8 holders and 8 waiters of a lock, jobs of a worker or addresses of a service, and counts the rest.
-- The age of a queue's oldest due item is a dash if it is unknown, or takes more than half a second to find.
+- A queue's view lists 50 running jobs. Of more than 50 tasks, it lists those that are stuck or have most failures.
+- It sorts up to 1,000 failures by time. If there are more, it lists a sample of that size.
+- With --show-values, it shows the first 2,000 characters of a job's arguments or progress, as JSON.
 - If a lock has more than 1,000 clients, its holder is not shown, and all clients count as waiting.
 - A table is cached for 20 times as long as it took to read, but for at least 1 and at most 30 seconds. The
-  members count the keys, so a prefix with many keys causes no extra traffic.
+  number of jobs does not affect that time. In the table of keys, a count from 20,000 on is cached for 30 seconds.
 
 Security:
 - To prevent DNS rebinding, the server accepts only 127.0.0.1, localhost and [::1] in the Host header.
 - The page loads nothing from other sites, and its Content-Security-Policy forbids inline scripts. Names are
   shown as escaped text, and nothing is unpickled.
 - With roles, a count that you may not read appears as a dash, and the members log the refused read. Members,
-  findings, charts and the store's totals need no permission. A worker's jobs need the permission to write its
-  queue, although nothing is changed.
+  their findings, charts and the store's totals need no permission. The tasks and findings of a queue need the
+  permission to read all its keys. In a queue of more than 1,000 jobs, the list of running jobs needs the
+  permission to write them, although nothing is changed.
+- The commands on the page name the files of your credentials, and contain no secret.
 """
 
 
@@ -40,12 +44,17 @@ def declare_dashboard(command: Parser) -> None:
     command.describe(_HELP)
     command.add_cluster(timeout=2.0)
     command.add_argument("--port", type=whole_number, help="the port of the page (default: any free one)")
+    command.add_argument(
+        "--show-values",
+        action="store_true",
+        help="also show the arguments, messages, tracebacks and the whole progress of jobs",
+    )
     command.add_trust()
 
 
 def run_dashboard(args: argparse.Namespace) -> None:
     """Print the page's address, and serve it."""
-    overview = Overview(args.url, dialer_of(args))
+    overview = Overview(args.url, dialer_of(args), shows_values=args.show_values)
     try:
         server = DashboardServer(overview, args.port or 0)
     except (OSError, OverflowError) as error:

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 from pathlib import Path
 
 from coterie._cli._shared import Parser, dialer_of, positive
-from coterie._cluster.operations.doctor import diagnose
+from coterie._cluster.member.dialer import Dialer
+from coterie._cluster.operations.backlogs import QueueState, diagnose_queue, queue_name_pages
+from coterie._cluster.operations.commands import JobCommands
+from coterie._cluster.operations.doctor import Finding, diagnose
 from coterie._cluster.operations.examination import UPGRADE_TIME, gather
-from coterie.exceptions import ConfigError
+from coterie.exceptions import ConfigError, CoterieError
 
 _HELP = """
 Asks all members, even without a majority, and prints each problem with a suggested command. The root cause
@@ -50,6 +54,12 @@ With --json, each finding has one of these faults:
 - wrong clock: A member's clock differs from most others by more than a second.
 - archive stopped, archive gap: Nothing is being archived, or the archive lacks some changes.
 - mixed versions: A member has used an older format than the others for longer than --upgrade-time.
+- no worker: A queue has due jobs or items, but no worker or consumer, or none that knows their task.
+- refused jobs: A worker has given jobs back, because it cannot import their task or does not accept their arguments.
+- paused task: A paused task has due jobs.
+- queues unknown: The members look healthy, but did not count the jobs in time.
+
+With roles, the doctor checks only the queues that you may read in full.
 """
 
 
@@ -77,9 +87,16 @@ def run_doctor(args: argparse.Namespace) -> int:
     for data_dir in args.data_dir:
         if not Path(data_dir, "member.json").is_file():
             raise ConfigError(f"--data-dir is {data_dir!r}, which is not the data directory of a member")
-    facts = gather(args.url, dialer_of(args), args.data_dir)
+    dialer = dialer_of(args)
+    facts = gather(args.url, dialer, args.data_dir)
     facts.upgrade_time = args.upgrade_time
     findings = diagnose(facts)
+    if facts.store is not None and facts.leader is not None:
+        try:
+            findings += _diagnose_queues(facts.leader.address, dialer, JobCommands(args.url, dialer))
+        except CoterieError as error:
+            text = f"the jobs of the queues cannot be counted: {error}"
+            findings = findings or [Finding("queues unknown", None, text, "coterie doctor … --timeout 30")]
     leader = facts.leader.name if facts.leader else None
     members = [member.name for member in facts.members]
     others = sorted(facts.silences.keys() - {it.address for it in facts.members}) if facts.answers else []
@@ -95,3 +112,10 @@ def run_doctor(args: argparse.Namespace) -> int:
     if others:
         print(f"The URL also names {', '.join(others)}, where no member of this cluster answers.")
     return 1 if findings else 0
+
+
+def _diagnose_queues(address: str, dialer: Dialer, commands: JobCommands) -> list[Finding]:
+    with contextlib.closing(dialer.open(f"coterie://{address}")) as core:
+        names = [name for page in queue_name_pages(core, dialer.timeout) for name in page]
+        queues = (QueueState.read(core, name, dialer.timeout) for name in names)
+        return [finding for queue in queues for finding in diagnose_queue(queue, commands)]

@@ -7,7 +7,7 @@ import json
 import textwrap
 from collections.abc import Collection, Iterable, Iterator
 
-from coterie._cli._job_rows import JobRow, read_rows
+from coterie._cli._job_rows import JobRow, job_name, read_rows
 from coterie._cli._shared import Parser, complain, counted
 from coterie._cli.keys import escaped
 from coterie._cli.worker import add_module, open_stores
@@ -23,6 +23,8 @@ Lists jobs with their arguments. By default, those are the jobs that have failed
 tracebacks. Waiting jobs come in the order in which workers take them when they are due, with their last error and the
 first of the jobs that they still wait for. Jobs that are done or canceled come in the order of their ends, and are known
 for result_ttl. Times are in UTC. With --json, a type that JSON lacks has a tag, such as {"~tuple": [1, 2]}.
+
+--show lists only the jobs with the given ids, and prints their arguments in full.
 
 A job that you retry keeps its id, and gets all its tries again. --retry and --discard take ids, or act on all jobs
 of --task. With --status waiting, --discard cancels jobs, and with --status running, it stops them. Both also cancel the
@@ -58,6 +60,7 @@ def declare_jobs(command: Parser) -> None:
         "--task", metavar="NAME", help="only the jobs of this task; in Django, its dotted path"
     )
     actions = command.add_mutually_exclusive_group()
+    actions.add_argument("--show", nargs="+", metavar="ID", help="print only these jobs")
     actions.add_argument("--retry", nargs="*", metavar="ID", help="enqueue failed jobs again")
     actions.add_argument(
         "--discard", nargs="*", metavar="ID", help="delete failed jobs, or cancel waiting or running ones"
@@ -75,14 +78,18 @@ def run_jobs(args: argparse.Namespace) -> None:
         if args.pause or args.resume:
             _pause_or_resume(stores, args)
             return
-        jobs = list(_select(stores, args))
+        jobs = list(_select(stores, args, ids or args.show))
         if ids is not None:
             _change(jobs, ids, args)
         elif args.json:
             print(json.dumps([with_tags(row) for _, row in jobs]))
         else:
             for store, row in jobs:  # the ids of Django's jobs begin with their queue
-                _print_job(row, args.status, names_queue=len(stores) > 1 and not store.imports_tasks)
+                names_queue = len(stores) > 1 and not store.imports_tasks
+                _print_job(row, args.status, None if args.show else _WIDTH, names_queue=names_queue)
+        shown = {job_name(row["id"]) for _, row in jobs}
+        if missing := [id for id in args.show or () if job_name(id) not in shown]:
+            raise TaskError(f"no {args.status} job has the id {', '.join(missing)}: try another --status")
         if ids is None and not jobs:
             waiting = sum(store.queue.counts()["waiting"] for store in stores)
             hint = "; --status waiting lists them" if waiting and args.status != "waiting" else ""
@@ -117,10 +124,12 @@ def _pause_or_resume(stores: Iterable[JobStore], args: argparse.Namespace) -> No
     print(json.dumps({"task": args.task, "paused": args.pause}) if args.json else f"{verb} {args.task}")
 
 
-def _select(stores: Collection[JobStore], args: argparse.Namespace) -> Iterator[tuple[JobStore, JobRow]]:
+def _select(
+    stores: Collection[JobStore], args: argparse.Namespace, ids: list[str] | None
+) -> Iterator[tuple[JobStore, JobRow]]:
     names = set()
     for store in stores:
-        rows = read_rows(store, args.status)
+        rows = read_rows(store, args.status, ids)
         yield from ((store, row) for row in rows if args.task in (None, row["task"]))
         names |= {row["task"] for row in rows}
     if names and args.task not in (None, *names):
@@ -128,12 +137,12 @@ def _select(stores: Collection[JobStore], args: argparse.Namespace) -> Iterator[
         complain(args, f"no {args.status} job has the task {args.task!r}; the others are those of {others}")
 
 
-def _print_job(row: JobRow, status: str, *, names_queue: bool) -> None:
+def _print_job(row: JobRow, status: str, width: int | None, *, names_queue: bool) -> None:
     arguments = [
         *map(repr, row["args"] or ()),
         *(f"{name}={it!r}" for name, it in (row["kwargs"] or {}).items()),
     ]
-    call = f"{row['task']}({'...' if row['args'] is None else ', '.join(arguments)[:_WIDTH]})"
+    call = f"{row['task']}({'...' if row['args'] is None else ', '.join(arguments)[:width]})"
     queue = f" of {row['queue']}" if names_queue else ""
     print(escaped(f"{row['id']} {call}{queue} {_describe_state(row, status)}".encode(errors="replace")))
     if details := (row["traceback"] or row["reason"]) if status == "failed" else row["error"]:
@@ -173,14 +182,13 @@ def _describe_wait(row: JobRow) -> str:
 
 def _change(jobs: Iterable[tuple[JobStore, JobRow]], ids: list[str], args: argparse.Namespace) -> None:
     """Retry or discard the jobs with these ids, or all of them."""
-    # The id of a Django result is that of its job, after the name of its queue.
-    given = {id.rpartition("-")[2]: id for id in ids}
+    given = {job_name(id): id for id in ids}
     changed: list[str] = []
     kept: list[str] = []
     stores = set()
     for store, row in jobs:
         stores.add(store)
-        name = row["id"].rpartition("-")[2]
+        name = job_name(row["id"])
         if name in given or not ids:
             (changed if _change_job(store, name, args) else kept).append(given.get(name) or row["id"])
     for store in stores if args.retry is None else ():

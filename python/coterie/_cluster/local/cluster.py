@@ -125,8 +125,9 @@ class Cluster:
         self._members: list[_Host | None] = [None] * members
         # Each pair of members that `partition` has separated, in both orders. A member forgets this when it stops.
         self._cuts: set[tuple[int, int]] = set()
+        secret_file = self._directory / "secret"  # the commands on the dashboard's page name it
         dialer = Dialer(
-            _DASHBOARD_TIMEOUT, settings.get("cluster", "coterie"), self.secret, settings.get("tls")
+            _DASHBOARD_TIMEOUT, settings.get("cluster", "coterie"), secret_file, settings.get("tls")
         )
         self._dashboard = Dashboard(self.url, dialer)
         # A finalizer, so that the members also stop if the cluster is garbage collected or the program exits.

@@ -45,6 +45,8 @@ class Finding(NamedTuple):
     text: str
     #: The command that fixes the problem, or that shows its cause.
     command: str
+    #: The name of the queue whose jobs cannot run; None for other faults.
+    queue: str | None = None
 
 
 def diagnose(facts: Facts) -> list[Finding]:

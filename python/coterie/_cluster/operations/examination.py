@@ -265,6 +265,9 @@ def _ask_all(facts: Facts, addresses: list[str], dialer: Dialer) -> None:
                 more = {member.address for member in answer.members if member.address} - known
                 known |= more
                 asked.update({threads.submit(ask, other): other for other in more})
+    # The order of the findings must not depend on which member has answered first.
+    facts.replies = dict(sorted(facts.replies.items()))
+    facts.silences = dict(sorted(facts.silences.items()))
 
 
 def _ask(address: str, dialer: Dialer) -> MemberView | Silence:

@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlsplit
 
 import pytest
 
@@ -26,9 +26,12 @@ from coterie import _coterie
 from coterie.__main__ import main
 from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.member.dialer import Dialer
+from coterie._cluster.operations.commands import JobCommands
 from coterie._cluster.operations.dashboard import contents, overview
-from coterie._cluster.operations.dashboard.contents import ROWS, Contents
+from coterie._cluster.operations.dashboard.contents import Contents
 from coterie._cluster.operations.dashboard.overview import Overview
+from coterie._cluster.operations.dashboard.queues import Queues
+from coterie._cluster.operations.dashboard.reader import ROWS
 from coterie._cluster.operations.dashboard.server import DashboardServer
 from coterie.client import Client
 from coterie.tasks import Tasks
@@ -42,7 +45,12 @@ def client() -> Iterator[Client]:
 
 
 def contents_of(client: Client) -> Contents:
-    return Contents(context_of(client).core, TIMEOUT)
+    return Contents(context_of(client).core, TIMEOUT, {})
+
+
+def queues_of(client: Client) -> Queues:
+    commands = JobCommands("coterie://host", Dialer(TIMEOUT, "coterie", None, None))
+    return Queues(context_of(client).core, TIMEOUT, {}, commands, shows_values=False)
 
 
 @pytest.fixture
@@ -81,7 +89,7 @@ def test_locks_have_the_holders_that_the_store_has_chosen(client: Client) -> Non
         for places, each in enumerate([client.lock("door"), permits, table.writing(), table.reading()], 7):
             threads.submit(each.acquire)
             eventually(lambda places=places: client.kv.count("\0queue/") == places)
-        locks = contents_of(client).locks(b"")
+        locks = contents_of(client).locks("")
         assert cells(locks, "name", "kind", "holding", "waiting") == [
             ("door", "lock", 1, 1),
             ("door", "election", 1, 0),
@@ -95,7 +103,7 @@ def test_locks_have_the_holders_that_the_store_has_chosen(client: Client) -> Non
         assert first[:2] == [("", lock.token), ("host-1", term)]
         holder, [info] = locks["rows"][0]["holders"][0], [it for it in client.locks() if it.key == lock.key]
         assert (holder["host"], holder["pid"], holder["since"]) == (info.host, os.getpid(), info.since)
-        assert cells(contents_of(client).locks(b"se"), "name") == [("seats",)]
+        assert cells(contents_of(client).locks("se"), "name") == [("seats",)]
 
 
 def test_leases_neither_count_as_locks_nor_hide_them(client: Client) -> None:
@@ -103,7 +111,7 @@ def test_leases_neither_count_as_locks_nor_hide_them(client: Client) -> None:
     held += [client.lock(f"job-{number:03}", ttl=600) for number in range(ROWS + 1)]
     for lock in held[2 * ROWS :]:
         lock.acquire()
-    locks = contents_of(client).locks(b"")
+    locks = contents_of(client).locks("")
     assert cells(locks, "name") == [(f"job-{number:03}",) for number in range(ROWS)]
     assert locks["more"]
 
@@ -112,7 +120,7 @@ def test_no_holder_is_guessed_among_too_many_clients(client: Client, monkeypatch
     monkeypatch.setattr(contents, "_CLIENTS", 2)
     permits = client.semaphore("seats", 3, ttl=600)
     assert all(permits.acquire() for _ in range(3))
-    assert cells(contents_of(client).locks(b""), "holders", "holding", "waiting") == [([], None, 3)]
+    assert cells(contents_of(client).locks(""), "holders", "holding", "waiting") == [([], None, 3)]
 
 
 def test_queues_and_services_are_listed_by_their_names(client: Client) -> None:
@@ -122,9 +130,22 @@ def test_queues_and_services_are_listed_by_their_names(client: Client) -> None:
         mails.get().give_back()
         client.queue("other").put("")
         web.register("10.0.0.5:80")
-        queues = contents_of(client).queues("mail/€".encode())
-        assert cells(queues, "name", "backlog", "consumers", "failures") == [("mail/€", 2, 1, 1)]
-        assert cells(contents_of(client).services(b""), "name", "addresses") == [("web", ["10.0.0.5:80"])]
+        queues = queues_of(client).queues("MAIL/€")
+        assert cells(queues, "name", "waiting", "consumers", "failed") == [("mail/€", 2, 1, 1)]
+        assert cells(contents_of(client).services(""), "name", "addresses") == [("web", ["10.0.0.5:80"])]
+
+
+def test_the_filter_ignores_the_letter_case(client: Client) -> None:
+    names = ["MAIL-1", "Mail-É", "mail-é2", "main", "remail"]
+    held = [client.lock(name, ttl=600) for name in names]
+    for name, lock in zip(names, held, strict=True):
+        lock.acquire()
+        client.kv.put(f"coterie/service/{quote(name)}/1", "")
+        client.queue(name).put("")
+    reader = contents_of(client)
+    for read in (reader.locks, reader.services, queues_of(client).queues):
+        matches = {it: [row["name"] for row in read(it)["rows"]] for it in ("mAiL-", "MAIL-é", "mails")}
+        assert matches == {"mAiL-": names[:3], "MAIL-é": names[1:3], "mails": []}
 
 
 def test_workers_are_listed_with_the_tasks_of_their_jobs_but_no_arguments(client: Client) -> None:
@@ -135,7 +156,7 @@ def test_workers_are_listed_with_the_tasks_of_their_jobs_but_no_arguments(client
         for _ in range(8):
             queue.put("confidential")
         items = [queue.get() for _ in range(9)]
-        queues = contents_of(client).queues(b"")
+        queues = queues_of(client).queues("")
         [worker] = queues["workers"]["rows"]
         assert (worker["queue"], worker["pid"], worker["running"]) == ("shop", os.getpid(), 9)
         assert worker["jobs"][:2] == [{"id": job.id, "task": 'send "€"', "try": 1} for job in jobs]
@@ -169,12 +190,8 @@ def test_requests_and_answers_do_not_grow_with_the_store(client: Client) -> None
             for n in range(size)
         )
         reader = contents_of(client)
-        queues, keys = reader.queues(b""), reader.keys(b"", b"")
-        assert (cells(queues, "backlog"), cells(keys, "count")[0], len(keys["rows"])) == (
-            [(size,)],
-            (size,),
-            ROWS,
-        )
+        keys = reader.keys(b"", b"")
+        assert (cells(keys, "count")[0], len(keys["rows"])) == ((size,), ROWS)
         costs.append(reader.requests)
     assert costs[0] == costs[1] < 20
 
@@ -206,7 +223,7 @@ def test_a_role_sees_only_what_it_may_read_and_no_values(tmp_path: Path) -> None
         assert not overview_of(cluster.url, cluster.secret).read()["restricted"]
         assert cells(state["keys"], "name", "count") == [("coterie/", 2), ("jobs/", 99)]
         assert cells(state["locks"], "name") == [("jobs/1",)]
-        assert cells(state["queues"], "name", "backlog", "failures") == [("mails", 1, None)]
+        assert cells(state["queues"], "name", "waiting", "failed") == [("mails", 1, None)]
         assert not re.search("hidden|confidential", json.dumps([state, ann.read(prefix=b"jobs/")]))
         assert cells(ann.read(prefix=b"coterie/object/trap/")["keys"], "name") == [("snapshot",)]
         assert (nothing["keys"]["rows"], nothing["trouble"], len(nothing["members"])) == ([], None, 1)
@@ -259,6 +276,8 @@ def test_members_stay_in_view_while_they_fail_one_by_one() -> None:
             assert number == 0 or "majority" in state["trouble"]
         advice = {it["member"]: it["command"].split()[2] for it in state["findings"]}
         assert advice == {name: name for name in cluster.names}
+        by_address = [name for _, name in sorted(zip(cluster._addresses, cluster.names, strict=True))]
+        assert [[it["member"] for it in view.read()["findings"]] for _ in range(5)] == [by_address] * 5
 
 
 @pytest.mark.slow
@@ -287,7 +306,7 @@ def test_the_server_wants_its_token_and_a_name_of_loopback() -> None:
         try:
             url = server.url
             assert server.server_address[0] == "127.0.0.1"
-            for name in ("", "page.css", "page.js", "state"):
+            for name in ("", "page.css", "page.js", "queue.js", "state", "state?queue=a&page=3"):
                 status, headers, _ = get(url + name, host="localhost:8000")
                 assert status == 200
                 assert headers["Content-Security-Policy"].startswith("default-src 'none'; script-src 'self';")

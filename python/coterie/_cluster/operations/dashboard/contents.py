@@ -1,54 +1,32 @@
-"""Lists the locks, queues, services and keys of a store, within limits on requests and time. Decodes no stored object."""
+"""Lists the locks, services and keys of a store, within limits on requests and time. Decodes no stored object."""
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import os
 from collections.abc import Callable
-from typing import Any
 from urllib.parse import quote, unquote_to_bytes
 
-from coterie._cluster.client.cores import Core
 from coterie._cluster.client.holders import LEASES, LOCK_KINDS, QUEUES_PREFIX, lock_infos
 from coterie._cluster.client.keys import RECIPES, prefix_end
-from coterie._cluster.client.keyvalue_sync import KeyValue
 from coterie._cluster.client.rules import ROLES_KEY
 from coterie._cluster.client.values import Entry
-from coterie._cluster.recipes.queues.backlog import Layout, task_of
-from coterie._cluster.recipes.queues.survey import Consumer, QueueSurvey, oldest_due_age
+from coterie._cluster.operations.dashboard.reader import EXAMPLES, ROWS, Reader, Row, shown
 from coterie.exceptions import AuthError
 
-#: A JSON object for the page.
-Row = dict[str, Any]
-
-# The limits: rows per table, examples per row, clients read per lock, and bytes shown per name.
-ROWS = 50
-_EXAMPLES = 8
+# The most clients of a lock that are read.
 _CLIENTS = 1000
-_SHOWN = 200
 # The longest key that may be part of a URL, in bytes.
 _LINKED = 8192
-# Seconds that the search for the oldest due item of one queue may take, in a store that has no index.
-_SEARCH_MAX = 0.5
+_SERVICES = b"coterie/service/"
 # The readers and the writers of a read-write lock share one row.
 _KINDS = {"reader": "read-write lock", "writer": "read-write lock"}
 
 
-class Contents:
-    """Reads the tables of the page, as far as the client's role allows.
+class Contents(Reader):
+    """Reads the tables of the page, as far as the client's role allows. Searches ignore the letter case."""
 
-    `requests` counts the reads, and `commands` the requests that the members count as writes.
-    """
-
-    def __init__(self, core: Core, timeout: float) -> None:
-        self._core = core
-        self._timeout = timeout
-        self._kv = KeyValue(core, timeout)
-        self.requests = 0
-        self.commands = 0
-
-    def locks(self, search: bytes) -> Row:
+    def locks(self, search: str) -> Row:
         """Return the locks, semaphores and elections whose names begin with `search`."""
         lock_kinds: dict[bytes, list[str]] = {}
         for lock_kind in LOCK_KINDS:
@@ -61,43 +39,24 @@ class Contents:
                     else key[: key.rindex(b"\0") + 1]
                 )
 
-            for prefix in self._groups(kind_prefix + search, group, limit=ROWS + 2):
-                if prefix != kind_prefix + LEASES:
-                    lock_kinds.setdefault(prefix[len(kind_prefix) : -1], []).append(lock_kind)
+            for spelling in self._spellings(kind_prefix, search, str.encode):
+                for prefix in self._groups(spelling, group, limit=ROWS + 2):
+                    if prefix != kind_prefix + LEASES:
+                        lock_kinds.setdefault(prefix[len(kind_prefix) : -1], []).append(lock_kind)
         rows = [row for name in sorted(lock_kinds)[:ROWS] for row in self._lock(name, lock_kinds[name])]
         return {"rows": rows, "more": len(lock_kinds) > ROWS}
 
-    def queues(self, search: bytes) -> Row:
-        """Return the queues whose names begin with `search`, and the first workers of these queues."""
-        parts = {"backlog": b"live/item/", "consumers": b"live/consumer/", "failures": b"failed/"}
-        workers: list[Row] = []
-
-        def describe(prefix: bytes) -> Row:
-            row: Row = {it: self._count(prefix + parts[it]) for it in parts} | {"age": None}
-            if in_lines := self._count(prefix + b"live+/item/"):
-                row["backlog"] = (row["backlog"] or 0) + in_lines
-            name = unquote_to_bytes(prefix.split(b"/")[2])
-            survey = QueueSurvey(self._core, Layout(name.decode(errors="replace")), self._timeout)
-            # The role may not allow the reads, and a program may have stored something else under these keys.
-            with contextlib.suppress(AuthError, ValueError, LookupError, TypeError):
-                consumers = survey.consumers[: ROWS + 1 - len(workers)]
-                workers.extend({"queue": shown(name), **_worker(survey, it)} for it in consumers)
-                row["age"] = oldest_due_age(survey.count_tasks(_SEARCH_MAX))
-            self.requests += survey.reads
-            self.commands += survey.commands
-            return row
-
-        queues = self._recipes("queue", search, describe)
-        return queues | {"workers": {"rows": workers[:ROWS], "more": len(workers) > ROWS}}
-
-    def services(self, search: bytes) -> Row:
+    def services(self, search: str) -> Row:
         """Return the services whose names begin with `search`."""
-
-        def describe(prefix: bytes) -> Row:
-            addresses = sorted(shown(entry.value) for entry in self._range(prefix, limit=_EXAMPLES))
-            return {"addresses": addresses, "count": self._count(prefix)}
-
-        return self._recipes("service", search, describe)
+        group = functools.partial(_through_slash, offset=len(_SERVICES))
+        spellings = self._spellings(_SERVICES, search, lambda it: quote(it, safe="").encode())
+        prefixes = [prefix for spelling in spellings for prefix in self._groups(spelling, group)]
+        rows = []
+        for prefix in prefixes[:ROWS]:
+            name = shown(unquote_to_bytes(prefix.removeprefix(_SERVICES).rstrip(b"/")))
+            addresses = sorted(shown(entry.value) for entry in self._range(prefix, limit=EXAMPLES))
+            rows.append({"name": name, "addresses": addresses, "count": self._count(prefix)})
+        return {"rows": rows, "more": len(prefixes) > ROWS}
 
     def keys(self, prefix: bytes, start: bytes) -> Row:
         """Return the keys below `prefix` from `start` on. Keys that are equal up to the next slash share a row."""
@@ -146,7 +105,7 @@ class Contents:
             row = rows.setdefault(kind, empty | {"holding": 0, "waiting": 0})
             row["holding" if info.holds else "waiting"] += 1
             listed = row["holders" if info.holds else "waiters"]
-            if len(listed) < _EXAMPLES:
+            if len(listed) < EXAMPLES:
                 label: str = info.kind if info.kind in _KINDS else ""
                 if kind == "election" and info.holds:
                     label = "".join(shown(it.value) for it in self._range(info.key, limit=1))
@@ -155,17 +114,18 @@ class Contents:
                 listed.append(client | {"host": host, "pid": info.pid, "since": info.since})
         return [*rows.values()]
 
-    def _recipes(self, kind: str, search: bytes, describe: Callable[[bytes], Row]) -> Row:
-        """Return a table of queues or services. `describe` gets the key prefix of each, and returns its columns."""
-        kind_prefix = f"coterie/{kind}/".encode()
-        prefixes = self._groups(
-            kind_prefix + quote(search, safe="").encode(), lambda it: _through_slash(it, len(kind_prefix))
-        )
-        rows = [
-            {"name": shown(unquote_to_bytes(it[len(kind_prefix) :].rstrip(b"/"))), **describe(it)}
-            for it in [*prefixes][:ROWS]
-        ]
-        return {"rows": rows, "more": len(prefixes) > ROWS}
+    def _spellings(self, prefix: bytes, search: str, encode: Callable[[str], bytes]) -> list[bytes]:
+        """Return `prefix` with each spelling of `search`, in upper and lower case, that some key may begin with.
+
+        Keys are sorted by their bytes, so this extends the spellings letter by letter, and drops those that no key has.
+        """
+        spellings = [prefix]
+        for letter in search:
+            cases = sorted({encode(it) for it in (letter, letter.lower(), letter.upper())})
+            spellings = [spelling + case for spelling in spellings for case in cases]
+            if len(cases) > 1:
+                spellings = [it for it in spellings if self._range(it, limit=1, keys_only=True)][: ROWS + 1]
+        return spellings
 
     def _groups(
         self,
@@ -190,49 +150,6 @@ class Contents:
             last = group(entries[-1].key)
             start = last + b"\0" if last == entries[-1].key else prefix_end(last) or b""
         return groups
-
-    def _range(
-        self,
-        prefix: bytes,
-        *,
-        limit: int,
-        start: bytes | None = None,
-        end: bytes | None = None,
-        keys_only: bool = False,
-    ) -> list[Entry]:
-        self.requests += 1
-        try:
-            return self._kv.range(prefix, start=start, end=end, limit=limit, keys_only=keys_only)
-        except AuthError:  # the client's role may not read any key in this range
-            return []
-
-    def _count(self, prefix: bytes) -> int | None:
-        self.requests += 1
-        try:
-            return self._kv.count(prefix)
-        except AuthError:
-            return None
-
-
-def _worker(survey: QueueSurvey, consumer: Consumer) -> Row:
-    """Return a consumer with its first items. Of their values, only the name of a job's task is shown."""
-    row: Row = {"id": shown(consumer.id.encode()), "running": None, "jobs": []}
-    if (label := consumer.label) is not None:
-        row |= label._asdict() | {"host": shown(os.fsencode(label.host))}
-    if survey.held is not None:
-        keys = survey.held[consumer.id]
-        row["running"] = len(keys)
-        for item in map(survey.item, keys[:_EXAMPLES]):
-            if item is not None and item.consumer == consumer.id:
-                name = shown(task_of(item.value).encode(errors="backslashreplace"))
-                row["jobs"].append({"id": shown(item.name), "task": name, "try": item.tries})
-    return row
-
-
-def shown(data: bytes) -> str:
-    """Return the beginning of a name or a value as text, with escapes for unprintable characters."""
-    text = data[:_SHOWN].decode(errors="backslashreplace")
-    return "".join(it if it.isprintable() else ascii(it)[1:-1] for it in text) + "…" * (len(data) > _SHOWN)
 
 
 def _through_slash(key: bytes, offset: int) -> bytes:

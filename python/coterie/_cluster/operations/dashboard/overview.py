@@ -7,12 +7,16 @@ import math
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import NamedTuple
 
+from coterie._cluster.client.cores import Core
 from coterie._cluster.connect.urls import member_addresses
 from coterie._cluster.member.dialer import Dialer
-from coterie._cluster.operations.dashboard.contents import Contents, Row
+from coterie._cluster.operations.commands import JobCommands
+from coterie._cluster.operations.dashboard.contents import Contents
+from coterie._cluster.operations.dashboard.queues import Queues
+from coterie._cluster.operations.dashboard.reader import ROWS, LargeCounts, Reader, Row
 from coterie._cluster.operations.doctor import diagnose
 from coterie._cluster.operations.examination import REFUSALS, Facts, gather
 from coterie.exceptions import AuthError, CoterieError
@@ -21,27 +25,33 @@ from coterie.exceptions import AuthError, CoterieError
 _REUSE = 1.0
 _REUSE_MAX = 30.0
 _HISTORY = 600
-# Cache a table for `_REST` times the duration of its query. Queries can be slow: members count keys one by one.
+# Cache a table for `_REST` times the duration of its query, so that a store with very many names is asked less often.
 _REST = 20
 
 
 class _Table(NamedTuple):
-    """A table of the page: a method of `Contents`, and its arguments."""
+    """A table of the page: the name of a method of `Contents` or `Queues`, and its arguments."""
 
-    method: Callable[..., Row]
-    arguments: tuple[bytes, ...]
+    name: str
+    arguments: tuple[object, ...]
 
 
 class Overview:
-    """The state of the cluster at `url`. Raises `AuthError` if all members refuse the client."""
+    """The state of the cluster at `url`. Raises `AuthError` if all members refuse the client.
 
-    def __init__(self, url: str, dialer: Dialer) -> None:
+    With `shows_values`, it includes the arguments, messages, tracebacks and progress of jobs.
+    """
+
+    def __init__(self, url: str, dialer: Dialer, *, shows_values: bool = False) -> None:
         self._given = member_addresses(url)
         self._dialer = dialer
+        self._commands = JobCommands(url, dialer)
+        self._shows_values = shows_values
         self._lock = threading.Lock()
         # The latest `Facts` that had a member list. The page keeps showing that list while all members are down.
         self._known = Facts()
         self._history: deque[Row] = deque(maxlen=_HISTORY)
+        self._backlogs: dict[str, deque[Row]] = {}
         # The totals of each member since it started: reads, writes, and the seconds spent on writes.
         self._totals: dict[tuple[int, int], tuple[int, int, float]] = {}
         self._own_reads = 0
@@ -49,6 +59,9 @@ class Overview:
         self._examined = -math.inf
         # The cached tables, each with the time at which it expires.
         self._tables: dict[_Table, tuple[float, Row]] = {}
+        # How long the last query of each kind of table took.
+        self._durations: dict[str, float] = {}
+        self._large_counts: LargeCounts = {}
         # Once true, it is not asked again, because the members log each refused read.
         self._is_restricted = False
         self._examine()
@@ -56,10 +69,20 @@ class Overview:
         if refusals and not self._facts.answers:
             raise AuthError(refusals[0])
 
-    def read(self, search: bytes = b"", prefix: bytes = b"", start: bytes = b"") -> Row:
-        """Return all data for the page. `Contents` describes the arguments."""
-        wanted = [_Table(it, (search,)) for it in (Contents.locks, Contents.queues, Contents.services)]
-        wanted.append(_Table(Contents.keys, (prefix, start)))
+    def read(
+        self,
+        search: str = "",
+        prefix: bytes = b"",
+        start: bytes = b"",
+        queue: str | None = None,
+        page: int = 0,
+    ) -> Row:
+        """Return the data of the overview, or of the view of a queue. `Contents` and `Queues` describe the arguments."""
+        if queue is None:
+            wanted = [_Table(name, (search,)) for name in ("queues", "locks", "services")]
+            wanted.append(_Table("keys", (prefix, start)))
+        else:
+            wanted = [_Table("queues", (None,)), _Table("queue", (queue, search, page))]
         with self._lock:
             if time.monotonic() > self._examined + _REUSE:
                 self._examine()
@@ -67,17 +90,25 @@ class Overview:
             now = time.monotonic()
             self._tables = {table: kept for table, kept in self._tables.items() if kept[0] > now}
             trouble = self._read_tables([table for table in wanted if table not in self._tables])
+            tables = {it.name: dict(self._tables[it][1]) for it in wanted if it in self._tables}
+            findings = [finding._asdict() for finding in diagnose(facts)]
+            findings += tables.get("queues", {}).pop("findings", [])
+            # A queue's own findings come before those of other queues.
+            findings.sort(key=lambda it: it["queue"] not in (None, queue))
             return {
                 "cluster": self._dialer.cluster,
                 "available": facts.majority_leader is not None,
-                "findings": [finding._asdict() for finding in diagnose(facts)],
+                "findings": findings[:ROWS],
+                "finding_count": len(findings),
                 "members": self._members(),
                 "store": facts.store and {**facts.store._asdict(), "digest": None},
                 "quota": min((report["quota"] for report in facts.reports), default=None),
                 "history": [it for it in self._history if it["time"] > self._examined - _HISTORY],
+                "backlog": [it for it in self._backlogs.get(queue or "", ()) if it["time"] > now - _HISTORY],
+                "clock_offset": self._clock_offset,
                 "trouble": trouble,
                 "restricted": self._is_restricted,
-                **{it.method.__name__: self._tables[it][1] for it in wanted if it in self._tables},
+                **tables,
             }
 
     def _examine(self) -> None:
@@ -106,6 +137,8 @@ class Overview:
         self._own_writes = 0
         self._totals = totals
         self._examined = now
+        # The charts have monotonic times. This turns them into times of day.
+        self._clock_offset = time.time() - now
 
     def _members(self) -> list[Row]:
         facts = self._facts
@@ -136,21 +169,38 @@ class Overview:
         try:
             with contextlib.closing(self._dialer.open(url)) as core:
                 for table in tables:
-                    contents = Contents(core, self._dialer.timeout)
-                    began = time.monotonic()
-                    rows = table.method(contents, *table.arguments)
-                    now = time.monotonic()
-                    expires = now + max(_REUSE, min(_REST * (now - began), _REUSE_MAX))
-                    self._tables[table] = expires, rows
-                    self._own_reads += contents.requests
-                    self._own_writes += contents.commands
+                    self._read_table(core, table)
                 if not self._is_restricted:
-                    contents = Contents(core, self._dialer.timeout)
+                    contents = Contents(core, self._dialer.timeout, self._large_counts)
                     self._is_restricted = contents.is_restricted()
                     self._own_reads += contents.requests
         except CoterieError as error:
             return str(error)
         return None
+
+    def _read_table(self, core: Core, table: _Table) -> None:
+        settings = core, self._dialer.timeout, self._large_counts
+        reader: Reader = Contents(*settings)
+        if hasattr(Queues, table.name):
+            reader = Queues(*settings, self._commands, shows_values=self._shows_values)
+        began = time.monotonic()
+        rows = getattr(reader, table.name)(*table.arguments)
+        now = time.monotonic()
+        # One slow query, such as the first count of a long queue, does not make a table stale.
+        duration = min(now - began, self._durations.get(table.name, 0.0))
+        self._durations[table.name] = now - began
+        self._tables[table] = now + max(_REUSE, min(_REST * duration, _REUSE_MAX)), rows
+        self._own_reads += reader.requests
+        self._own_writes += reader.commands
+        if isinstance(reader, Queues):
+            self._record_backlogs(rows.get("rows", [rows]), now)
+
+    def _record_backlogs(self, queues: list[Row], now: float) -> None:
+        """Add a point to the chart of each of these queues, and forget the queues that no page shows any more."""
+        self._backlogs = {name: it for name, it in self._backlogs.items() if it[-1]["time"] > now - _HISTORY}
+        for queue in queues:
+            point = {field: queue.get(field) for field in ("waiting", "running", "failed")}
+            self._backlogs.setdefault(queue["id"], deque(maxlen=_HISTORY)).append(point | {"time": now})
 
 
 def _url(addresses: Iterable[str]) -> str:

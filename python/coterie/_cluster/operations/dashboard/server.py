@@ -16,7 +16,8 @@ from coterie._base.system.sockets import NEEDS_ADDRESS_REUSE
 from coterie._cluster.operations.dashboard.overview import Overview
 from coterie.exceptions import CoterieError
 
-_FILES = {"": "text/html", "page.css": "text/css", "page.js": "text/javascript"}
+_SCRIPTS = "page.js", "queue.js", "chart.js", "elements.js"
+_FILES = {"": "text/html", "page.css": "text/css"} | dict.fromkeys(_SCRIPTS, "text/javascript")
 # Accept only loopback host names, to prevent DNS rebinding. Any port is allowed, because a tunnel may change it.
 _HOST = re.compile(r"(127\.0\.0\.1|localhost|\[::1\])(:\d+)?", re.IGNORECASE)
 _HEADERS = {
@@ -78,10 +79,14 @@ class _Handler(BaseHTTPRequestHandler):
     def _state(self, fields: dict[str, str]) -> tuple[HTTPStatus, str, str]:
         try:
             prefix, start = (bytes.fromhex(fields.get(it, "")) for it in ("prefix", "start"))
+            page = max(int(fields.get("page", 0)), 0)
         except ValueError:
-            return HTTPStatus.BAD_REQUEST, "text/plain", "prefix and start must be hexadecimal.\n"
+            advice = "prefix and start must be hexadecimal, and page must be a whole number.\n"
+            return HTTPStatus.BAD_REQUEST, "text/plain", advice
         try:
-            state = self.server.overview.read(fields.get("search", "").encode(), prefix, start)
+            state = self.server.overview.read(
+                fields.get("search", ""), prefix, start, fields.get("queue"), page
+            )
         except (CoterieError, OSError) as error:  # for example, a credentials file has been deleted
             return HTTPStatus.SERVICE_UNAVAILABLE, "text/plain", f"{error}\n"
         return HTTPStatus.OK, "application/json", json.dumps(state)

@@ -1,0 +1,114 @@
+"""Finds the due jobs that no worker can run, for `coterie doctor` and the dashboard."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import NamedTuple
+from urllib.parse import unquote
+
+from coterie._cluster.client.cores import Core
+from coterie._cluster.client.keys import prefix_end
+from coterie._cluster.client.keyvalue_sync import KeyValue
+from coterie._cluster.operations.commands import JobCommands
+from coterie._cluster.operations.doctor import Finding
+from coterie._cluster.recipes.queues.backlog import Layout
+from coterie._cluster.recipes.queues.survey import Consumer, QueueSurvey, TaskCounts
+from coterie.exceptions import AuthError
+
+#: The errors of a survey if the role does not allow its reads, or a program has stored other data under a queue's keys.
+UNREADABLE = AuthError, ValueError, LookupError, TypeError
+
+_QUEUES = b"coterie/queue/"
+# The number of keys that one request reads to find the next queues.
+_PAGE = 32
+# The least timeout of a survey, in seconds. The first count of a long queue may have to wait for its index.
+_INDEX_TIMEOUT = 10.0
+# Seconds for which a queue is read if the members have no index of it.
+_SCAN_MAX = 0.5
+# The most tasks, and the most characters of a name, in a finding.
+_TASKS_MAX = 3
+_NAME_MAX = 200
+
+
+class QueueState(NamedTuple):
+    """The counts of a queue's tasks, and its consumers. Each is None if it cannot be read."""
+
+    name: str
+    survey: QueueSurvey
+    tasks: dict[str, TaskCounts] | None
+    consumers: list[Consumer] | None
+
+    @classmethod
+    def read(cls, core: Core, name: str, timeout: float) -> QueueState:
+        """Ask the members. That takes two requests, however long the queue is."""
+        survey = QueueSurvey(core, Layout(name), max(timeout, _INDEX_TIMEOUT))
+        tasks = consumers = None
+        with contextlib.suppress(*UNREADABLE):
+            consumers = survey.consumers
+            tasks = survey.count_tasks(_SCAN_MAX)
+        return cls(name, survey, tasks, consumers)
+
+
+def queue_name_pages(core: Core, timeout: float) -> Iterator[list[str]]:
+    """Yield the names of all queues that the client may see, as one list for each request."""
+    kv = KeyValue(core, timeout)
+    start: bytes | None = _QUEUES
+    while start is not None:
+        try:
+            keys = [it.key for it in kv.range(_QUEUES, start=start, limit=_PAGE, keys_only=True)]
+        except AuthError:
+            keys = []
+        parts = [key.removeprefix(_QUEUES).partition(b"/") for key in keys]
+        yield [*dict.fromkeys(unquote(name) for name, slash, _ in parts if name and slash)]
+        if len(keys) < _PAGE:
+            return
+        name, slash, _ = parts[-1]
+        start = prefix_end(_QUEUES + name + slash) if slash else keys[-1] + b"\0"
+
+
+def diagnose_queue(queue: QueueState, commands: JobCommands) -> Iterator[Finding]:
+    """Yield the findings of a queue. They contain names and numbers, but no values of jobs."""
+    name = _quoted(queue.name)
+    tasks = queue.tasks or {}
+    # The jobs behind the first one of a line are due too, and wait for the same cause.
+    stranded = {
+        task: it.waits_for.get("no worker", 0) + it.waits_for.get("line", 0)
+        for task, it in tasks.items()
+        if "no worker" in it.waits_for or ("line" in it.waits_for and not queue.consumers)
+    }
+    if [*stranded] == [""]:
+        text = f"the queue {name} has {_due(stranded[''], 'item')}, but no consumer"
+        command = commands.jobs(queue.name, "--status", "waiting")
+        yield Finding("no worker", None, f"{text}. Start the program that takes them", command, queue.name)
+    elif stranded:
+        cause = f"no worker knows {_tasks([*stranded])}" if queue.consumers else "no worker"
+        text = f"the queue {name} has {_due(sum(stranded.values()))}, but {cause}"
+        yield Finding("no worker", None, text, commands.worker(), queue.name)
+    if refused := {task: it.waits_for["refused"] for task, it in tasks.items() if "refused" in it.waits_for}:
+        text = (
+            f"the queue {name} has {_due(sum(refused.values()))} of {_tasks([*refused])} that a worker has given back, "
+            "because it cannot import the task or does not accept the arguments"
+        )
+        command = commands.jobs(queue.name, "--status", "waiting", task=next(iter(refused)))
+        yield Finding("refused jobs", None, text, command, queue.name)
+    for task, counts in tasks.items():
+        if "paused" in counts.waits_for:
+            due = _due(counts.waits_for["paused"] + counts.waits_for.get("line", 0))
+            text = f"{_tasks([task])} of the queue {name} is paused, and has {due}. No worker starts any until you resume it"
+            yield Finding(
+                "paused task", None, text, commands.jobs(queue.name, "--resume", task=task), queue.name
+            )
+
+
+def _due(count: int, noun: str = "job") -> str:
+    return f"{count:,} due {noun}{'s' * (count != 1)}"
+
+
+def _tasks(names: list[str]) -> str:
+    more = f" and {len(names) - _TASKS_MAX:,} more" if len(names) > _TASKS_MAX else ""
+    return f"the task{'s' * (len(names) > 1)} {', '.join(map(_quoted, names[:_TASKS_MAX]))}{more}"
+
+
+def _quoted(name: str) -> str:
+    return repr(name[:_NAME_MAX] + "…" * (len(name) > _NAME_MAX))

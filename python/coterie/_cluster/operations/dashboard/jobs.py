@@ -1,0 +1,102 @@
+"""Describes single jobs for the page. This module decides which of their values leave the process.
+
+It parses JSON, and so neither unpickles nor imports anything. `tasks/_values.py` describes what is stored.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import math
+import re
+import time
+from typing import Any
+
+from coterie._cluster.operations.dashboard.reader import Row, shown, shown_text
+from coterie._cluster.recipes.queues.backlog import StoredItem, task_of
+
+# The most characters of arguments, a message or a progress, and of a traceback.
+VALUE_MAX = 2000
+_TRACE_MAX = 16_000
+# The most numbers of a progress that are shown without its text.
+_NUMBERS_MAX = 4
+_TAGGED_RESULT = b"for clients newer than 0.9.0: "
+# The reason of a failure may be any text. Only a start that is named like an exception counts as a type.
+_EXCEPTION = re.compile(r"[A-Z]\w*(Error|Exception)(?=:|$)")
+# The causes of failures without an exception, by the start of the reason that Coterie stores.
+_CAUSES = {
+    "it depends on the job ": "a job that it depends on has failed",
+    "its worker died": "its worker was lost",
+    "its consumer died": "its consumer was lost",
+}
+
+
+def job_row(item: StoredItem) -> Row:
+    """Return what identifies a job, or an item that is no job."""
+    return {"id": shown(item.name), "task": shown_text(task_of(item.value)), "try": item.tries}
+
+
+def running_row(item: StoredItem, progress: bytes | None, *, shows_values: bool) -> Row:
+    """Return a running job. Without `shows_values`, only the numbers of its progress are included."""
+    row = job_row(item) | {"seconds": item.started and max(time.time() - item.started, 0)}
+    if progress is not None:
+        value = _parsed(progress.removeprefix(_TAGGED_RESULT))
+        row["progress"] = _json_text(value) if shows_values else " · ".join(_numbers_in(value)) or "reported"
+    return row | ({"arguments": _arguments(item)} if shows_values else {})
+
+
+def failure_row(item: StoredItem, trace: bytes | None, *, shows_values: bool) -> Row:
+    """Return a failed job. `trace` is the record of its last try."""
+    last_try = parsed if isinstance(parsed := _parsed(trace or b""), dict) else {}
+    reason = str(item.consumer)
+    finished = last_try.get("finished")
+    row = job_row(item) | {
+        "time": finished if _is_number(finished) else None,
+        "error": shown_text(str(last_try.get("error") or _cause(reason)).removeprefix("builtins.")),
+    }
+    if shows_values:
+        row["arguments"] = _arguments(item)
+        row["message"] = shown_text(reason, VALUE_MAX)
+        lines = str(last_try.get("trace") or "")[-_TRACE_MAX:].rstrip().split("\n")
+        row["traceback"] = "\n".join(shown_text(line, _TRACE_MAX) for line in lines)
+    return row
+
+
+def _cause(reason: str) -> str:
+    if exception := _EXCEPTION.match(reason):
+        return exception[0]
+    return next((cause for start, cause in _CAUSES.items() if reason.startswith(start)), "")
+
+
+def _arguments(item: StoredItem) -> str:
+    match _parsed(item.value) if task_of(item.value) else None:
+        case {"args": list(args), "kwargs": dict(kwargs)}:
+            words = [*map(_json_text, args), *(f"{name}={_json_text(it)}" for name, it in kwargs.items())]
+            return shown_text(f"({', '.join(words)})", VALUE_MAX)
+    return shown(item.value, VALUE_MAX)
+
+
+def _numbers_in(progress: object) -> list[str]:
+    """Return a number, or those in a list, a tuple or the values of a dict. Keys that begin with a tilde are tags."""
+    match progress:
+        case list(values) | {"~tuple": list(values)}:
+            pass
+        case dict():
+            values = [*progress.values()]
+        case _:
+            values = [progress]
+    return [f"{round(it, 3):,}"[:20] for it in values if _is_number(it)][:_NUMBERS_MAX]
+
+
+def _is_number(value: object) -> bool:
+    return type(value) is int or (type(value) is float and math.isfinite(value))
+
+
+def _json_text(value: object) -> str:
+    return shown_text(json.dumps(value, ensure_ascii=False), VALUE_MAX)
+
+
+def _parsed(data: bytes) -> Any:
+    with contextlib.suppress(ValueError, RecursionError):
+        return json.loads(data)
+    return None

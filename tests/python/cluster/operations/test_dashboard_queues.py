@@ -1,0 +1,274 @@
+"""What the dashboard and the doctor tell of queues and their jobs."""
+
+from __future__ import annotations
+
+import json
+import pickle
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import coterie
+from coterie import _coterie
+from coterie.__main__ import main
+from coterie._cluster.client.contexts_sync import context_of
+from coterie._cluster.connect.directories import LocalDirectory
+from coterie._cluster.member.dialer import Dialer
+from coterie._cluster.operations.commands import JobCommands
+from coterie._cluster.operations.dashboard import overview, queues
+from coterie._cluster.operations.dashboard.overview import Overview
+from coterie._cluster.operations.dashboard.queues import FAILURES, Queues
+from coterie._cluster.operations.dashboard.reader import ROWS
+from coterie.client import Client
+from coterie.tasks import Tasks
+from support.cluster.dashboards import SECRET, fail_jobs, paste, running_job
+from support.waiting import TIMEOUT
+
+
+@pytest.fixture
+def client() -> Iterator[Client]:
+    with coterie.connect("memory:", timeout=TIMEOUT) as client:
+        yield client
+
+
+@pytest.fixture(autouse=True)
+def nothing_is_reused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(overview, "_REUSE", 1e-6)
+    monkeypatch.setattr(overview, "_REST", 0)
+
+
+def reader(client: Client, *, shows_values: bool = False) -> Queues:
+    commands = JobCommands("coterie://host", Dialer(TIMEOUT, "coterie", None, None))
+    return Queues(context_of(client).core, TIMEOUT, {}, commands, shows_values=shows_values)
+
+
+def view(client: Client, name: str = "shop", page: int = 0, *, shows_values: bool = False) -> dict[str, Any]:
+    return reader(client, shows_values=shows_values).queue(name, "", page)
+
+
+def findings(client: Client) -> list[tuple[str, str]]:
+    return [(it["fault"], it["text"]) for it in reader(client).queues(None)["findings"]]
+
+
+def nothing(*_: object) -> None:
+    pass
+
+
+def test_each_task_has_the_reasons_why_its_jobs_wait(client: Client) -> None:
+    tasks = Tasks("shop", client, ttl=600)
+    limited = tasks.task(nothing, name="limited", rate=1, per=3600)
+    single = tasks.task(nothing, name="single", concurrency=1)
+    lined, later, after, paused, idle = (
+        tasks.task(nothing, name=name) for name in ("lined", "later", "after", "paused", "idle")
+    )
+    for task in (paused, idle):
+        task.pause()
+    for task in (limited, single, lined.options(line=SECRET), paused):
+        task.enqueue_many([(), (), ()])
+    after.enqueue(later.options(delay=3600).enqueue())
+    Tasks("shop", client).task(nothing, name="unknown").enqueue()
+    with tasks._store.worker_queue() as worker:
+        items = [worker.get() for _ in range(3)]
+        queue = view(client)
+        assert {
+            it["name"]: (it["running"], it["waits_for"], it["paused"]) for it in queue["tasks"]["rows"]
+        } == {
+            "after": (0, {"jobs": 1}, False),
+            "idle": (0, {}, True),
+            "later": (0, {"delay": 1}, False),
+            "limited": (1, {"rate": 2}, False),
+            "lined": (1, {"line": 2}, False),
+            "paused": (0, {"paused": 3}, True),
+            "single": (1, {"concurrency": 2}, False),
+            "unknown": (0, {"no worker": 1}, False),
+        }
+        assert (queue["waiting"], queue["running"], queue["consumers"]) == (12, 3, 1)
+        assert SECRET not in json.dumps(queue)
+        [unknown, pause] = findings(client)
+        assert unknown == (
+            "no worker",
+            "the queue 'shop' has 1 due job, but no worker knows the task 'unknown'",
+        )
+        assert pause[1].startswith("the task 'paused' of the queue 'shop' is paused, and has 3 due jobs")
+        for item in items:
+            item.done()
+
+
+def test_only_due_jobs_without_a_worker_are_a_finding(client: Client) -> None:
+    task = Tasks("shop", client).task(nothing)
+    task.enqueue(task.options(delay=3600).enqueue())
+    client.queue("plain").put("", delay=3600)
+    assert findings(client) == []
+    task.options(line="a").enqueue_many([(), ()])
+    client.queue("plain").put("")
+    assert [text.partition(".")[0] for _, text in findings(client)] == [
+        "the queue 'plain' has 1 due item, but no consumer",
+        "the queue 'shop' has 2 due jobs, but no worker",
+    ]
+
+
+def test_findings_cover_the_queues_that_the_table_leaves_out(client: Client) -> None:
+    for number in range(ROWS + 1):
+        client.queue(f"q{number:02}").put("", delay=3600 * (number < ROWS))
+    client.kv.put_many({"coterie/queue/junk": "", "coterie/queue/junk2/live/item/x": "?"})
+    table = reader(client).queues("Q")
+    assert (len(table["rows"]), table["count"]) == (ROWS, ROWS + 1)
+    assert f"q{ROWS}" in [it["queue"] for it in table["findings"]]
+
+
+def test_values_are_left_out_unless_they_are_asked_for(client: Client) -> None:
+    tasks = Tasks("shop", client, ttl=600)
+    [failed] = fail_jobs(tasks, "charge")
+    tasks.task(nothing).enqueue(failed)
+    tasks.drain()
+    with running_job(tasks, "export", {SECRET: 40, "of": 2000, "file": SECRET}) as job:
+        queue, full = view(client), view(client, shows_values=True)
+        assert SECRET not in json.dumps([queue, reader(client).queues("")])
+    [running] = queue["running_jobs"]["rows"]
+    assert (running["id"], running["task"], running["progress"]) == (job.id, "export", "40 · 2,000")
+    assert running["seconds"] > 0
+    dependent, first = queue["failed_jobs"]["rows"]
+    assert (dependent["error"], dependent["try"]) == ("a job that it depends on has failed", 0)
+    assert (first["id"], first["task"], first["error"], first["try"]) == (failed.id, "charge", "KeyError", 2)
+    assert first["time"] == pytest.approx(failed.info().finished_at.timestamp(), abs=0.001)
+    first = full["failed_jobs"]["rows"][1]
+    assert (first["arguments"], first["message"]) == (f'("{SECRET}")', f"KeyError: '{SECRET}'")
+    assert "raise KeyError(card)\n" in first["traceback"]
+    assert json.loads(full["running_jobs"]["rows"][0]["progress"])["file"] == SECRET
+
+
+def test_the_items_of_a_plain_queue_are_shown_as_text(client: Client, tmp_path: Path) -> None:
+    class Trap:
+        def __reduce__(self) -> Any:
+            return (tmp_path / "unpickled").touch, ()
+
+    with client.queue("plain", tries=1, ttl=600) as plain:
+        for reason in (f"{SECRET}: 1", f"OSError: {SECRET}"):
+            plain.put(pickle.dumps((Trap(), SECRET)))
+            plain.get().give_back(reason=reason)
+    queue = view(client, "plain")
+    assert [it["error"] for it in queue["failed_jobs"]["rows"]] == ["OSError", ""]
+    assert SECRET not in json.dumps(queue)
+    assert SECRET in view(client, "plain", shows_values=True)["failed_jobs"]["rows"][0]["arguments"]
+    assert not (tmp_path / "unpickled").exists()
+
+
+@pytest.mark.slow
+def test_pages_have_each_failure_once(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    jobs = fail_jobs(Tasks("shop", client), "charge", 2 * FAILURES + 1)
+    pages = [view(client, page=page)["failed_jobs"] for page in (0, 1, 99)]
+    assert sorted(it["id"] for page in pages for it in page["rows"]) == sorted(job.id for job in jobs)
+    monkeypatch.setattr(queues, "_SORTED_MAX", 5)
+    assert (view(client)["failed"], view(client)["failed_jobs"]["listed"]) == (len(jobs), 5)
+
+
+@pytest.mark.slow
+def test_the_requests_do_not_grow_with_the_jobs_failures_and_tasks(client: Client) -> None:
+    tasks = Tasks("shop", client)
+    fail_jobs(tasks, "z", FAILURES)
+    [failure, *_] = client.kv.range("coterie/queue/shop/failed/")
+    costs = []
+    for size in (1, 2 * ROWS):
+        client.kv.put_many((failure.key[:-6] + b"%06x" % n, failure.value) for n in range(20 * size))
+        for number in range(size):
+            tasks.task(nothing, name=f"{size}-{number}").enqueue_many([()] * 100)
+        both = reader(client)
+        [row], queue = both.queues("")["rows"], both.queue("shop", "", 0)
+        assert row["age"] > 0
+        costs.append((both.requests, both.commands))
+    assert costs[0] == costs[1]
+    assert (row["waiting"], queue["tasks"]["count"], len(queue["tasks"]["rows"])) == (10_100, 102, ROWS)
+
+
+@pytest.mark.slow
+def test_the_doctor_has_the_findings_of_the_dashboard(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    url = f"local:{tmp_path / 'store'}"
+
+    def doctor() -> list[dict[str, Any]]:
+        status = main(["doctor", url, "--json", "--timeout", "30"])
+        result = json.loads(capsys.readouterr().out)["findings"]
+        assert status == bool(result)
+        return [it for it in result if it["queue"]]
+
+    with coterie.connect(url, timeout=TIMEOUT) as client:
+        old = Tasks("shop", client, ttl=600)
+        send = old.task(nothing, name="send")
+        send.pause()
+        assert doctor() == []
+        send.enqueue(SECRET)
+        [paused] = doctor()
+        dialer = Dialer(TIMEOUT, "coterie", LocalDirectory.of(url).secret_file, None)
+        assert paused in Overview(url, dialer).read()["findings"]
+        assert main(shlex.split(paused["command"])[1:]) == 0
+        assert capsys.readouterr().out == "resumed send\n"
+        assert [it["fault"] for it in doctor()] == ["no worker"]
+        new = Tasks("shop", client, ttl=600)
+        new.task(lambda: None, name="send")
+        new.work(burst=True, concurrency=1, settings=[])
+        assert "refused jobs" in [it["fault"] for it in doctor()]
+        assert view(client)["tasks"]["rows"][0]["refusal"] == ""
+        assert "takes other arguments" in view(client, shows_values=True)["tasks"]["rows"][0]["refusal"]
+
+
+@pytest.mark.slow
+@pytest.mark.unix("tools")
+@pytest.mark.parametrize("name", ['--ann\'s "$HOME"; `a` b', "a\nb\x1b€"], ids=["shell", "control"])
+def test_the_commands_run_in_another_directory(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    with coterie.Cluster(1, cluster="-a b") as cluster, cluster.connect(timeout=TIMEOUT) as client:
+        Path("my secret").write_bytes(cluster.secret)
+        tasks = Tasks(name, client)
+        kept, dropped = fail_jobs(tasks, name, 2, "x" * 300)
+        state = Overview(cluster.url, Dialer(TIMEOUT, "-a b", "my secret", None)).read(queue=name)
+        assert cluster.secret.decode() not in json.dumps(state)
+        commands = {it["id"]: it["commands"] for it in state["queue"]["failed_jobs"]["rows"]}
+        assert commands[kept.id]["show"].isprintable()
+        shown = paste(commands[kept.id]["show"], tmp_path / "other")
+        assert f"('{'x' * 300}') has failed in try 2" in shown
+        assert dropped.id not in shown
+        assert paste(commands[kept.id]["retry"], tmp_path / "other") == "retried 1 job\n"
+        assert paste(commands[dropped.id]["discard"], tmp_path / "other") == "discarded 1 job\n"
+        assert (kept.status(), dropped.status()) == ("waiting", "unknown")
+        assert (
+            main(
+                shlex.split(
+                    JobCommands(cluster.url, Dialer(1, "-a b", "my secret", None)).jobs("a", "--show", "b")
+                )[1:]
+            )
+            == 1
+        )
+
+
+@pytest.mark.slow
+def test_roles_limit_the_jobs_and_their_values() -> None:
+    with coterie.Cluster(1) as cluster, cluster.connect(timeout=TIMEOUT) as client:
+        tasks = Tasks("shop", client, ttl=600)
+        fail_jobs(tasks, "charge")
+        client.roles.grant("ann", read=["coterie/queue/shop/"])
+        client.roles.grant("bob", read=["coterie/queue/shop/live"])
+        client.roles.grant("eve", read=["coterie/queue/other/"])
+        client.roles.enable()
+
+        def read(user: str) -> dict[str, Any]:
+            secret = _coterie.named_secret(user, "coterie", cluster.secret).encode()
+            page = Overview(cluster.url, Dialer(TIMEOUT, "coterie", secret, None), shows_values=True)
+            state = page.read(queue="shop")
+            assert secret.decode() not in json.dumps(state)
+            assert state["findings"] == []
+            return state["queue"]
+
+        with running_job(tasks, "export", 7):
+            ann, bob, eve = map(read, ("ann", "bob", "eve"))
+    assert [it["progress"] for it in ann["running_jobs"]["rows"]] == ["7"]
+    assert SECRET in ann["failed_jobs"]["rows"][0]["traceback"]
+    assert ann["variables"] == ["COTERIE_SECRET"]
+    assert (bob["waiting"], bob["tasks"], bob["failed_jobs"]["rows"]) == (1, None, [])
+    assert not eve["exists"]
+    assert SECRET not in json.dumps([bob, eve])
