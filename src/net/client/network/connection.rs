@@ -1,5 +1,6 @@
 //! Serves the connection to one member: exchanges frames, detects silence, and follows the leader.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -18,7 +19,7 @@ use super::probe::{PROBE_REQUEST_ID, ReadProbe};
 use super::requests::is_command;
 use super::search::{MemberSearch, Wanted};
 use super::{NetworkTask, SLACK, sleep_until};
-use crate::rpc::{self, Counters, FrameReader, OutgoingBytes, Priority, Sending};
+use crate::rpc::{self, Agreement, Counters, FrameReader, OutgoingBytes, Priority, Sending};
 use crate::system::{locked, now};
 
 /// How often the client sends a leader query (a request for the member list) while other requests are
@@ -56,62 +57,57 @@ pub(super) enum Disconnect {
     Moved(Box<OpenConnection>),
 }
 
+/// What the client knows and plans while it uses one connection.
+#[derive(Default)]
+struct ConnectionState {
+    /// When to send the next ping. A member closes connections that have been silent for [`rpc::SILENCE_MAX`].
+    ping_at: Instant,
+    /// When the client last checked whether to send a leader query.
+    looked_at: Instant,
+    /// When the last leader query was sent.
+    queried_at: Instant,
+    /// Set while a leader query is unanswered: when it was sent, or when bytes last arrived if that is later.
+    silent_since: Option<Instant>,
+    /// Set on a new connection, with each ping, and whenever a caller wakes the task. Cleared when a leader query is
+    /// due. If it is false and no answer is awaited, the client is idle and sends no leader queries.
+    wants_query: bool,
+    search: MemberSearch,
+    probe: ReadProbe,
+    /// Whether the member has answered that it is stopping.
+    is_stopping: bool,
+    /// Whether the member cannot complete an upload. Otherwise the client moves only between uploads, which a move
+    /// would send again.
+    must_leave: bool,
+    /// The id from which commands are held back for a move. Otherwise, overlapping uploads would prevent it.
+    held_from: Option<u64>,
+}
+
 impl NetworkTask {
     /// Exchanges messages with a member until the connection ends, the client is closed or the client moves
     /// to another member.
-    #[expect(
-        clippy::too_many_lines,
-        reason = "one loop waits for everything that can happen to a connection"
-    )]
     pub(super) async fn serve_connection(&mut self, line: &mut OpenConnection) -> Disconnect {
         self.lag = line.handshake.min(LAG_MAX);
         let has_leases = self.shared.has_leases.load(Relaxed);
         let handshake_backoff = if has_leases { (line.handshake * 8).min(LAG_MAX) } else { Duration::ZERO };
-        let OpenConnection { address: here, agreement, socket, receiving, sending, .. } = line;
-        let hello = &agreement.hello;
+        let OpenConnection { address, agreement, socket, receiving, sending, .. } = line;
         let out = Arc::new(ConnectionWriter::new(agreement.version));
         let shared = Arc::clone(&self.shared);
         let writing = out.run(sending, &shared.counters);
         tokio::pin!(writing);
         let mut frames = FrameReader::new(receiving, rpc::REPLY_PAYLOAD_MAX, agreement.version);
-        self.cluster.connect(here, agreement.identity, shared.seen());
+        self.cluster.connect(address, agreement.identity, shared.seen());
         if !self.cluster.is_doubted {
             self.send_all(&out);
         }
-        // When the client last checked whether to send a leader query.
-        let mut looked = Instant::ZERO;
-        // When to send the next ping. A member closes connections that have been silent for `rpc::SILENCE_MAX`.
-        let mut ping = now() + rpc::PING_EVERY;
-        // Set while a leader query is unanswered. Holds the time when the query was sent, or when bytes last arrived if
-        // that is later.
-        let mut asked: Option<Instant> = None;
-        // When the last leader query was sent.
-        let mut sent = Instant::ZERO;
-        let mut search = MemberSearch::default();
-        let mut probe = ReadProbe::default();
+        let mut state = ConnectionState {
+            ping_at: now() + rpc::PING_EVERY,
+            wants_query: true,
+            ..ConnectionState::default()
+        };
         // Set once the client's leases are tied to this connection.
         let mut tied = None;
-        // Set on a new connection, with each ping, and whenever a caller wakes the task. Cleared when a leader query is
-        // due. If it is false and no answer is awaited, the client is idle and sends no leader queries.
-        let mut fresh = true;
-        // Whether the member has answered that it is stopping.
-        let mut stopping = false;
-        // Whether the member cannot complete an upload. Otherwise the client moves only between uploads, which a
-        // move would send again.
-        let mut must_leave = false;
-        // The id from which commands are held back for a move. Otherwise, overlapping uploads would prevent it.
-        let mut held_from = None;
         let mut corked_until = None;
-        loop {
-            if stopping {
-                // Without this pause, the client would redial a stopping member in a busy loop if there is no
-                // other member.
-                if self.addresses.len() < 2 {
-                    tokio::time::sleep(STOPPING).await;
-                }
-                return Disconnect::Lost;
-            }
-            let time = now();
+        while !state.is_stopping {
             if tied.is_none()
                 && shared.has_leases.load(Relaxed)
                 && agreement.terms.may_hold()
@@ -119,39 +115,12 @@ impl NetworkTask {
             {
                 // A slow handshake suggests that a crowd is reconnecting, whose renewals must come first.
                 let delay = jittered(handshake_backoff, &mut self.random);
-                let member = (here.clone(), hello.id);
+                let member = (address.clone(), agreement.hello.id);
                 let lifeline =
                     Lifeline::start(Arc::clone(&self.endpoints), member, delay, Arc::clone(&shared));
                 tied = Some((shared.tie(*socket, &out), lifeline));
             }
-            if ping <= time {
-                ping = time + rpc::PING_EVERY;
-                out.ping(None);
-                // So an idle client learns of new members, and notices a dead connection.
-                fresh |= self.waiting.is_empty();
-                self.cluster.ask_again();
-            }
-            self.cluster.ask_if_needed(&out, || shared.seen());
-            let is_idle = !fresh && asked.is_none() && self.waiting.is_empty();
-            if !is_idle && looked + self.look_every(fresh || asked.is_some(), time) <= time {
-                if let Some(asked) = asked.filter(|asked| time - *asked > self.silence_max(*asked)) {
-                    locked(&shared.trouble).silent_from = Some(asked + ROUND);
-                    // The member may just be slow, so keep this connection until another one is established.
-                    let addresses = self.addresses_to_leave(here);
-                    search.look_for(Wanted::Any, self.dialler(), &addresses);
-                }
-                fresh = false;
-                looked = time;
-                if asked.is_none() {
-                    asked = Some(time);
-                    sent = time;
-                    out.ask(MEMBERS_REQUEST_ID, SILENT, MemberRequest::Members);
-                }
-            }
-            let look = looked + self.look_every(fresh || asked.is_some(), time);
-            // Wake up for the next leader query (`look`) even if no request is pending. Otherwise the next
-            // request would have to move the timer earlier, which costs a system call.
-            let wake = if is_idle && look <= time { ping } else { look.min(ping) };
+            let wake = self.check_member(&mut state, address, &out);
             let wake = self.next_deadline(wake.min(corked_until.unwrap_or(Instant::NEVER)));
             tokio::select! {
                 () = &mut writing => return Disconnect::Lost,
@@ -160,72 +129,22 @@ impl NetworkTask {
                     if read.is_err() {
                         return Disconnect::Lost;
                     }
-                    // Restart the silence timer. The answer to the leader query may be queued behind a large reply, or
-                    // the member may still be receiving a large request.
-                    asked = asked.map(|_| now());
-                    if search.wanted == Some(Wanted::Any) {
-                        locked(&shared.trouble).silent_from = None;
-                        search.stop();
-                    }
+                    self.end_silence(&mut state);
                 }
-                () = shared.wakeup.notified() => fresh = true,
+                () = shared.wakeup.notified() => state.wants_query = true,
                 () = sleep_until(wake) => {}
-                line = search.found(hello, self), if search.wanted.is_some() => search.ready = Some(line),
-            }
-            loop {
-                match frames.take() {
-                    Ok(Some(frame)) if frame.kind == REPLIES => {
-                        let Some(replies) = replies_in(frame) else { return Disconnect::Lost };
-                        for AnswerEnvelope { id, reply } in replies {
-                            if id == IDENTITY_REQUEST_ID {
-                                if !self.handle_identity(&out, reply).await {
-                                    return Disconnect::Closed;
-                                }
-                            } else if id == PROBE_REQUEST_ID {
-                                probe.receive(&reply);
-                                // The answer to the next leader query says where to go.
-                                fresh |= probe.has_failed;
-                            } else if id == MEMBERS_REQUEST_ID {
-                                // An unsolicited member list means that the member is shutting down.
-                                let is_closing = asked.take().is_none();
-                                if !is_closing {
-                                    self.lag = ((now() - sent) * 2).max(self.lag / 2).min(LAG_MAX);
-                                }
-                                let is_follower = matches!(reply, Ok(MemberAnswer::Members { leader: Some(leader), .. }) if leader != hello.id);
-                                if !is_follower {
-                                    probe.has_failed = false;
-                                } else if !is_closing && !self.endpoints.stays {
-                                    probe.send(&out);
-                                }
-                                let better = self.better_member((here, agreement), reply, &probe, &search);
-                                // A member that fails the probe still forwards an upload, and passes its result on. It
-                                // gets half of the upload's timeout for that.
-                                must_leave = is_closing
-                                    || self.leaderless > 1 && search.has_alternative()
-                                    || probe.has_failed && self.has_late_upload();
-                                match better {
-                                    Some(better) => self.search_for(better, &mut search),
-                                    None => search.stop(),
-                                }
-                            } else {
-                                stopping |= !self.answer(id, reply);
-                            }
-                        }
-                    }
-                    Ok(Some(frame)) if frame.kind == rpc::PING => {}
-                    Ok(Some(_)) | Err(_) => return Disconnect::Lost,
-                    Ok(None) => break,
+                line = state.search.found(&agreement.hello, self), if state.search.wanted.is_some() => {
+                    state.search.ready = Some(line);
                 }
             }
-            let is_silent = search.wanted == Some(Wanted::Any);
-            if let Some(line) =
-                search.ready.take_if(|_| must_leave || is_silent || self.uploading_since().is_none())
-                && self.may_move()
-            {
-                // A member that the present one has just listed belongs to the same cluster.
-                let is_listed = !is_silent && self.members.contains(&line.agreement.hello.id);
-                self.cluster.is_doubted |= !is_listed;
-                self.leaderless = 0;
+            while let Some(frame) = frames.take().transpose() {
+                let Ok(frame) = frame else { return Disconnect::Lost };
+                let outcome = self.handle_frame(&mut state, (address, agreement), &out, frame).await;
+                if let ControlFlow::Break(disconnect) = outcome {
+                    return disconnect;
+                }
+            }
+            if let Some(line) = self.take_next_connection(&mut state) {
                 return Disconnect::Moved(Box::new(line));
             }
             corked_until = shared.corked_until();
@@ -233,23 +152,169 @@ impl NetworkTask {
             if corked_until.is_none() && !self.take_asks() {
                 if !self.cluster.is_doubted {
                     // The client is closing. Allow a moment to send the requests that were already submitted.
-                    self.send_unsent(&out, held_from.unwrap_or(first), |_| true);
+                    self.send_unsent(&out, state.held_from.unwrap_or(first), |_| true);
                     out.out.close();
                     let _ = tokio::time::timeout(SLACK, &mut writing).await;
                 }
                 return Disconnect::Closed;
             }
-            if !self.cluster.is_doubted {
-                if search.ready.is_some() {
-                    held_from.get_or_insert(first);
-                    self.send_unsent(&out, first, |ask| !is_command(ask));
-                } else if let Some(held) = held_from.take() {
-                    self.send_unsent(&out, held, |_| true);
-                } else {
-                    self.send(&out, first..self.next);
-                }
-            }
+            self.send_new_requests(&mut state, &out, first);
             self.expire();
+        }
+        // Without this pause, the client would redial a stopping member in a busy loop if there is no other member.
+        if self.addresses.len() < 2 {
+            tokio::time::sleep(STOPPING).await;
+        }
+        Disconnect::Lost
+    }
+
+    /// Sends the ping and the queries that are due, and looks for another member if this one is silent. Returns when
+    /// to call it again.
+    fn check_member(
+        &mut self,
+        state: &mut ConnectionState,
+        address: &str,
+        out: &ConnectionWriter,
+    ) -> Instant {
+        let time = now();
+        if state.ping_at <= time {
+            state.ping_at = time + rpc::PING_EVERY;
+            out.ping(None);
+            // So an idle client learns of new members, and notices a dead connection.
+            state.wants_query |= self.waiting.is_empty();
+            self.cluster.ask_again();
+        }
+        self.cluster.ask_if_needed(out, || self.shared.seen());
+        let is_idle = !state.wants_query && state.silent_since.is_none() && self.waiting.is_empty();
+        if !is_idle && self.next_look(state, time) <= time {
+            if let Some(since) = state.silent_since.filter(|since| time - *since > self.silence_max(*since)) {
+                locked(&self.shared.trouble).silent_from = Some(since + ROUND);
+                // The member may just be slow, so keep this connection until another one is established.
+                let addresses = self.addresses_to_leave(address);
+                state.search.look_for(Wanted::Any, self.dialler(), &addresses);
+            }
+            state.wants_query = false;
+            state.looked_at = time;
+            if state.silent_since.is_none() {
+                state.silent_since = Some(time);
+                state.queried_at = time;
+                out.ask(MEMBERS_REQUEST_ID, SILENT, MemberRequest::Members);
+            }
+        }
+        let look = self.next_look(state, time);
+        // Wake up for the next leader query even if no request is pending. Otherwise the next request would have to
+        // move the timer earlier, which costs a system call.
+        if is_idle && look <= time { state.ping_at } else { look.min(state.ping_at) }
+    }
+
+    fn next_look(&self, state: &ConnectionState, time: Instant) -> Instant {
+        state.looked_at + self.look_every(state.wants_query || state.silent_since.is_some(), time)
+    }
+
+    /// Restarts the silence timer, because bytes have arrived. The answer to the leader query may be queued behind a
+    /// large reply, or the member may still be receiving a large request.
+    fn end_silence(&self, state: &mut ConnectionState) {
+        state.silent_since = state.silent_since.map(|_| now());
+        if state.search.wanted == Some(Wanted::Any) {
+            locked(&self.shared.trouble).silent_from = None;
+            state.search.stop();
+        }
+    }
+
+    async fn handle_frame(
+        &mut self,
+        state: &mut ConnectionState,
+        member: (&str, &Agreement),
+        out: &ConnectionWriter,
+        frame: frame::Frame,
+    ) -> ControlFlow<Disconnect> {
+        let replies = match frame.kind {
+            rpc::PING => return ControlFlow::Continue(()),
+            REPLIES => replies_in(frame),
+            _ => None,
+        };
+        let Some(replies) = replies else { return ControlFlow::Break(Disconnect::Lost) };
+        for AnswerEnvelope { id, reply } in replies {
+            match id {
+                IDENTITY_REQUEST_ID => {
+                    if !self.handle_identity(out, reply).await {
+                        return ControlFlow::Break(Disconnect::Closed);
+                    }
+                }
+                PROBE_REQUEST_ID => {
+                    state.probe.receive(&reply);
+                    // The answer to the next leader query says where to go.
+                    state.wants_query |= state.probe.has_failed;
+                }
+                MEMBERS_REQUEST_ID => self.handle_members(state, member, out, reply),
+                _ => state.is_stopping |= !self.answer(id, reply),
+            }
+        }
+        ControlFlow::Continue(())
+    }
+
+    /// Handles the answer to a leader query: decides whether to look for another member.
+    fn handle_members(
+        &mut self,
+        state: &mut ConnectionState,
+        (address, agreement): (&str, &Agreement),
+        out: &ConnectionWriter,
+        reply: MemberResult,
+    ) {
+        // An unsolicited member list means that the member is shutting down.
+        let is_closing = state.silent_since.take().is_none();
+        if !is_closing {
+            self.lag = ((now() - state.queried_at) * 2).max(self.lag / 2).min(LAG_MAX);
+        }
+        let id = agreement.hello.id;
+        let is_follower =
+            matches!(reply, Ok(MemberAnswer::Members { leader: Some(leader), .. }) if leader != id);
+        if !is_follower {
+            state.probe.has_failed = false;
+        } else if !is_closing && !self.endpoints.stays {
+            state.probe.send(out);
+        }
+        let better = self.better_member((address, agreement), reply, &state.probe, &state.search);
+        // A member that fails the probe still forwards an upload, and passes its result on. It gets half of the
+        // upload's timeout for that.
+        state.must_leave = is_closing
+            || self.leaderless > 1 && state.search.has_alternative()
+            || state.probe.has_failed && self.has_late_upload();
+        match better {
+            Some(better) => self.search_for(better, &mut state.search),
+            None => state.search.stop(),
+        }
+    }
+
+    /// Returns the connection to another member, if there is one and the client should move to it now.
+    fn take_next_connection(&mut self, state: &mut ConnectionState) -> Option<OpenConnection> {
+        let is_silent = state.search.wanted == Some(Wanted::Any);
+        let line = state
+            .search
+            .ready
+            .take_if(|_| state.must_leave || is_silent || self.uploading_since().is_none())?;
+        if !self.may_move() {
+            return None;
+        }
+        // A member that the present one has just listed belongs to the same cluster.
+        let is_listed = !is_silent && self.members.contains(&line.agreement.hello.id);
+        self.cluster.is_doubted |= !is_listed;
+        self.leaderless = 0;
+        Some(line)
+    }
+
+    /// Sends the requests from id `first` on, but holds back commands while a move is pending.
+    fn send_new_requests(&mut self, state: &mut ConnectionState, out: &ConnectionWriter, first: u64) {
+        if self.cluster.is_doubted {
+            return;
+        }
+        if state.search.ready.is_some() {
+            state.held_from.get_or_insert(first);
+            self.send_unsent(out, first, |ask| !is_command(ask));
+        } else if let Some(held) = state.held_from.take() {
+            self.send_unsent(out, held, |_| true);
+        } else {
+            self.send(out, first..self.next);
         }
     }
 
