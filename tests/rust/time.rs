@@ -33,22 +33,14 @@ struct Members {
     faulty: Option<(NodeId, Instant)>,
     /// How far each member's wall clock is ahead, in milliseconds.
     skews: [i64; 3],
-    semantics: u16,
 }
 
 impl Members {
     fn start(seed: u64, drift_ppm_max: i64) -> Self {
-        Self::start_in(SEMANTICS, seed, drift_ppm_max)
-    }
-
-    fn start_in(semantics: u16, seed: u64, drift_ppm_max: i64) -> Self {
         let settings = WorldSettings { drift_ppm_max, ..WorldSettings::new(seed, 3) };
-        let make = move |id| {
-            Replica::new(id, ReplicaSettings { semantics, ..ReplicaSettings::default() })
-                .expect("settings that work")
-        };
+        let make = |id| Replica::new(id, ReplicaSettings::default()).expect("settings that work");
         let world = World::with(settings, make, (), ());
-        let mut members = Self { world, random: Random::new(seed), faulty: None, skews: [0; 3], semantics };
+        let mut members = Self { world, random: Random::new(seed), faulty: None, skews: [0; 3] };
         members.run(STEP);
         for node in MEMBERS {
             // A simulated store is of the first release until it has crashed.
@@ -59,14 +51,14 @@ impl Members {
                 .request(node, ReplicaRequest::Raft(RaftRequest::Bootstrap(Membership::of(MEMBERS))));
         }
         members.run(ms(2_000));
-        assert_eq!(members.store(MEMBERS[0]).map(Store::semantics), Some(semantics));
+        assert_eq!(members.store(MEMBERS[0]).map(Store::semantics), Some(SEMANTICS));
         members
     }
 
     fn restart(&mut self, node: NodeId) {
         self.world.restart(node);
         for member in MEMBERS {
-            self.world.request(node, ReplicaRequest::Met { member, semantics: self.semantics });
+            self.world.request(node, ReplicaRequest::Met { member, semantics: SEMANTICS });
         }
         self.set_clock(node, self.skews[node.0 as usize - 1]);
     }

@@ -110,8 +110,8 @@ pub enum ReplicaMessage {
         asked: u64,
         /// The time since 1970 by the sender's wall clock.
         wall: Duration,
-        /// The time since 1970 on which most voters agree, if the sender knows it. Only 0.7.0 reads it.
-        agreed: Option<Duration>,
+        /// Always `None`. Members of 0.10.0 expect the field.
+        unused: Option<Duration>,
     },
 }
 

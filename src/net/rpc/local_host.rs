@@ -81,12 +81,12 @@ fn advice_without_host(directory: &Path) -> String {
             free >> 10
         );
     }
-    "if a process has failed to serve it, the logger coterie.node says why; a job's process never serves it, and one of \
-     Coterie 0.7.0 does not while it is suspended or in another container".to_owned()
+    "if a process has failed to serve it, the logger coterie.node says why; a job's process never serves it"
+        .to_owned()
 }
 
 impl HostRecord {
-    /// Returns the record of the present host. A host of 0.7.0 has none.
+    /// Returns the record of the present host.
     fn read(directory: &Path) -> Option<Self> {
         let file = File::open(directory.join(RECORD)).ok()?;
         if files::try_lock_shared(&file).ok()? {

@@ -148,7 +148,7 @@ impl Subject for Replica {
                 ReplicaMessage::Clock {
                     asked: random.word(),
                     wall,
-                    agreed: (random.below(2) == 0).then_some(wall),
+                    unused: (random.below(2) == 0).then_some(wall),
                 }
             }
             (4, _) if random.below(3) == 0 => {

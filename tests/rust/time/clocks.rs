@@ -8,7 +8,7 @@ use coterie_core::base::id::NodeId;
 use coterie_core::base::time::Instant;
 use coterie_core::raft::RaftRequest;
 use coterie_core::replica::ReplicaRequest;
-use coterie_core::store::{AGREED_TIME_FROM, KeyRange, SEMANTICS};
+use coterie_core::store::KeyRange;
 use coterie_core::verification::sim::FaultKind;
 
 use super::{EPOCH, MEMBERS, Members, STEP};
@@ -132,8 +132,8 @@ impl Attack {
 }
 
 /// Returns the number of reads that were checked, or the first one that breaks the bound.
-fn simulate(seed: u64, semantics: u16, faults: ClockFaults) -> Result<u32, String> {
-    let mut attack = Attack::new(Members::start_in(semantics, seed, 0), faults);
+fn simulate(seed: u64, faults: ClockFaults) -> Result<u32, String> {
+    let mut attack = Attack::new(Members::start(seed, 0), faults);
     let (mut puts, mut reads, mut keys) = (Vec::new(), Vec::new(), Vec::<Expiring>::new());
     let mut checked = 0;
     for step in 0..800 {
@@ -183,36 +183,30 @@ fn simulate(seed: u64, semantics: u16, faults: ClockFaults) -> Result<u32, Strin
 
 #[test]
 fn no_minority_of_clocks_moves_a_deadline_beyond_the_bound() {
-    assert!((0..2).map(|seed| simulate(seed, SEMANTICS, ClockFaults::Minority).unwrap()).sum::<u32>() > 50);
+    assert!((0..2).map(|seed| simulate(seed, ClockFaults::Minority).unwrap()).sum::<u32>() > 50);
 }
 
 #[test]
 #[ignore = "slow"]
 fn no_minority_of_clocks_moves_a_deadline_in_many_simulations() {
-    assert!(
-        (2..300).map(|seed| simulate(seed, SEMANTICS, ClockFaults::Minority).unwrap()).sum::<u32>() > 10_000
-    );
+    assert!((2..300).map(|seed| simulate(seed, ClockFaults::Minority).unwrap()).sum::<u32>() > 10_000);
 }
 
 #[test]
 #[ignore = "slow"]
 fn time_only_elapses_while_all_clocks_differ_in_many_simulations() {
-    assert!(
-        (0..100).map(|seed| simulate(seed, SEMANTICS, ClockFaults::AllDiffer).unwrap()).sum::<u32>() > 2_000
-    );
+    assert!((0..100).map(|seed| simulate(seed, ClockFaults::AllDiffer).unwrap()).sum::<u32>() > 2_000);
 }
 
 #[test]
 #[ignore = "slow"]
 fn a_paused_machine_shortens_no_deadline_in_many_simulations() {
-    assert!(
-        (0..100).map(|seed| simulate(seed, SEMANTICS, ClockFaults::Pauses).unwrap()).sum::<u32>() > 2_000
-    );
+    assert!((0..100).map(|seed| simulate(seed, ClockFaults::Pauses).unwrap()).sum::<u32>() > 2_000);
 }
 
 #[test]
-fn the_simulation_finds_the_early_expiry_of_the_format_that_follows_the_leader() {
-    assert!((0..3).any(|seed| simulate(seed, AGREED_TIME_FROM - 1, ClockFaults::Minority).is_err()));
+fn the_simulation_finds_the_early_expiry_that_a_jump_of_all_clocks_causes() {
+    assert!((0..3).any(|seed| simulate(seed, ClockFaults::AllJump).is_err()));
 }
 
 /// Returns members of which `C` has a wrong clock, and which have a key that expires in ten seconds.

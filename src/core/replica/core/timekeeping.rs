@@ -12,7 +12,7 @@ use crate::base::id::NodeId;
 use crate::base::protocol::Outbox;
 use crate::base::random::mix;
 use crate::base::time::Instant;
-use crate::state::{AGREED_TIME_FROM, DEADLINES_FROM, Milliseconds, RATE_LIMITS_FROM};
+use crate::state::{AGREED_TIME_FROM, Milliseconds, RATE_LIMITS_FROM};
 
 /// How often a member asks the voters for their clocks.
 const COMPARE_EVERY: Duration = Duration::from_secs(1);
@@ -87,15 +87,14 @@ impl Replica {
     }
 
     fn ask_for_clock(&self, now: Instant, voter: NodeId, out: &mut Outbox<Self>) {
-        let theirs = self.releases.known.get(&voter).copied().unwrap_or(0);
-        if voter != self.id() && theirs.min(self.settings.semantics) >= AGREED_TIME_FROM {
+        if voter != self.id() {
             out.send(voter, ReplicaMessage::AskClock { asked: now.as_nanos() });
         }
     }
 
     pub(super) fn tell_clock(&self, now: Instant, to: NodeId, asked: u64, out: &mut Outbox<Self>) {
         if let Some(wall) = self.time.wall(now) {
-            out.send(to, ReplicaMessage::Clock { asked, wall, agreed: self.time.agreed(now) });
+            out.send(to, ReplicaMessage::Clock { asked, wall, unused: None });
         }
     }
 
@@ -111,22 +110,17 @@ impl Replica {
 impl Replica {
     /// Returns what this member, as the leader, writes into the log.
     fn leader_time(&self, now: Instant) -> Option<LeaderTime> {
-        if self.is_time_unknown() {
+        if self.time.is_undecided() {
             Some(LeaderTime::Unknown)
         } else {
             self.time.best(now).map(LeaderTime::Known)
         }
     }
 
-    #[inline]
-    fn is_time_unknown(&self) -> bool {
-        self.time.is_undecided() && !self.follows_own_clock()
-    }
-
     /// Whether this member leads, and must propose nothing until it has learned more about the time.
     #[inline]
     pub(super) fn awaits_time(&self, now: Instant) -> bool {
-        if !self.is_time_unknown() || self.led_term().is_none() {
+        if !self.time.is_undecided() || self.led_term().is_none() {
             return false;
         }
         // Silence is no disagreement. Nothing commits without a majority anyway, and entries that only count elapsed
@@ -142,23 +136,10 @@ impl Replica {
         self.raft.term_at(self.applied) == Some(self.raft.term())
     }
 
-    /// Whether the log is known to be in a format in which the leader's clock alone decides.
-    fn follows_own_clock(&self) -> bool {
-        if self.releases.present >= AGREED_TIME_FROM {
-            return false;
-        }
-        let membership = self.raft.membership();
-        let is_old = |member| self.releases.known.get(&member).is_some_and(|known| *known < AGREED_TIME_FROM);
-        let next = self.releases.next(self.id(), &self.settings, membership);
-        self.settings.semantics < AGREED_TIME_FROM
-            || membership.each().any(is_old)
-            || self.knows_format() && next < Some(AGREED_TIME_FROM)
-    }
-
     /// Returns the entries that the leader proposes before the commands of a batch.
     ///
     /// They do not wait for the upgrade to deadlines, which may be in the log and not yet applied. Before that
-    /// upgrade they change nothing, and earlier releases skip them.
+    /// upgrade they change nothing.
     pub(super) fn take_preamble(
         &mut self,
         now: Instant,
@@ -168,8 +149,7 @@ impl Replica {
         let is_alone = self.is_only_voter();
         let times = self.leader_time(now).map_or_default(|time| self.clock.take(now, term, time, is_alone));
         let identity = if is_first { self.identity(now) } else { None };
-        let has_time = self.settings.semantics >= DEADLINES_FROM;
-        let can_elapse = self.releases.present >= AGREED_TIME_FROM || self.is_time_unknown();
+        let can_elapse = self.releases.present >= AGREED_TIME_FROM || self.time.is_undecided();
         let can_leap = self.settings.semantics >= RATE_LIMITS_FROM;
         let is_supported = |entry: &LogCommand| match entry {
             LogCommand::Elapsed { .. } => can_elapse,
@@ -177,7 +157,7 @@ impl Replica {
             _ => true,
         };
         let times = times.map(|time| time.filter(is_supported));
-        [identity].into_iter().chain(times).flatten().filter(move |_| has_time)
+        [identity].into_iter().chain(times).flatten()
     }
 
     /// Proposes the entries that follow an upgrade, so that the very next command finds a time.
