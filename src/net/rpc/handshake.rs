@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::base::id::NodeId;
-use coterie_core::base::wire::{Decode, Encode, Malformed, PROTOCOL_MIN, WireReader};
+use coterie_core::base::wire::{CLIENT_MIN, Decode, Encode, Malformed, PROTOCOL_MIN, VERSION, WireReader};
 use coterie_core::replica::ConnectionTerms;
 use coterie_macros::Wire;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -93,9 +93,8 @@ pub enum HandshakeRefusal {
     OtherCluster,
     /// There is no version that both ends know.
     #[error(
-        "the formats differ, and the refusing end speaks {min} to {max}. If the other end runs a release before 0.7.0, or \
-         has a `format_version` below 9: upgrade the cluster and its clients to 0.9.0 first, without that option, or stop \
-         all members and start them on this release"
+        "the formats differ, and the refusing end speaks {min} to {max}. Upgrade each client of a release before 0.10.0. \
+         If a member is too old, stop all members, and start them on this release without `format_version`"
     )]
     #[tag(2)]
     Version {
@@ -209,30 +208,40 @@ struct WireHello {
     proves: bool,
     challenge: Bytes,
     hello: Hello,
-    // The four flags are always true. Releases up to 0.9.0 read them.
-    reads_parts: LaterField<bool>,
-    reads_large_replies: LaterField<bool>,
-    can_witness: LaterField<bool>,
-    /// See [`NetworkStream::route`].
-    route: LaterField<Option<u32>>,
-    resets_while_running: LaterField<bool>,
-    identity: LaterField<u64>,
+    tail: HelloTail,
 }
 
-/// A field that decodes as its default if it is missing, so that the hello of an old release gets a proper refusal.
-struct LaterField<T>(T);
+/// The last fields of a hello. Four unused flags are sent with them, because 0.10.0 expects this layout.
+#[derive(Default)]
+struct HelloTail {
+    /// See [`NetworkStream::route`].
+    route: Option<u32>,
+    identity: u64,
+}
 
-impl<T: Encode> Encode for LaterField<T> {
+impl Encode for HelloTail {
     fn encode(&self, out: &mut Vec<u8>) {
-        self.0.encode(out);
+        out.extend([1, 1, 1]);
+        self.route.encode(out);
+        out.push(1);
+        self.identity.encode(out);
     }
 }
 
-impl<T: Decode + Default> Decode for LaterField<T> {
+impl Decode for HelloTail {
     const SIZE_MIN: usize = 0;
 
     fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
-        Ok(Self(if input.remaining() > 0 { T::decode(input)? } else { T::default() }))
+        let mut read = || -> Result<Self, Malformed> {
+            for _ in 0..3 {
+                bool::decode(input)?;
+            }
+            let route = Option::decode(input)?;
+            bool::decode(input)?;
+            Ok(Self { route, identity: u64::decode(input)? })
+        };
+        // The hello of an old release ends early. It must still decode, so that its sender learns why it is refused.
+        Ok(read().unwrap_or_default())
     }
 }
 
@@ -314,8 +323,9 @@ pub(crate) async fn accept(
     // with the wrong secret still receives that list, because its proof arrives only after this reply.
     let shown = if hello_refusal.is_some() { hello.anonymous() } else { hello.clone() };
     let route = stream.route();
-    let ours = WireHello { identity: LaterField(identity), ..WireHello::new(shown, version, secret, route)? }
-        .to_bytes();
+    let mut ours = WireHello::new(shown, version, secret, route)?;
+    ours.tail.identity = identity;
+    let ours = ours.to_bytes();
     send(stream.io(), &ours).await?;
     let binding = stream.binding()?;
     let said = &transcript(&theirs, &ours, binding.as_ref());
@@ -355,17 +365,15 @@ impl WireHello {
             proves: secret.is_some(),
             challenge: Bytes::copy_from_slice(&random_bytes::<CHALLENGE>()?),
             hello,
-            reads_parts: LaterField(true),
-            reads_large_replies: LaterField(true),
-            can_witness: LaterField(true),
-            route: LaterField(route),
-            resets_while_running: LaterField(true),
-            identity: LaterField(0),
+            tail: HelloTail { route, identity: 0 },
         })
     }
 
     /// Returns a reason to refuse the other end based on its hello alone, if there is one.
     fn refusal(&self, cluster: &str, version: u16, secret: Option<&Secret>) -> Option<HandshakeRefusal> {
+        if self.hello.party == ConnectionParty::Client && self.version_max < CLIENT_MIN {
+            return Some(HandshakeRefusal::Version { min: CLIENT_MIN, max: VERSION });
+        }
         if self.version_max < PROTOCOL_MIN || self.version_min > version {
             return Some(HandshakeRefusal::Version { min: PROTOCOL_MIN, max: version });
         }
@@ -381,8 +389,8 @@ impl WireHello {
         Agreement {
             hello: self.hello,
             version: version.min(self.version_max),
-            identity: self.identity.0,
-            terms: ConnectionTerms { is_direct: route.is_some() && route == self.route.0 },
+            identity: self.tail.identity,
+            terms: ConnectionTerms { is_direct: route.is_some() && route == self.tail.route },
         }
     }
 }
@@ -458,7 +466,6 @@ fn decode<T: Decode>(part: Bytes) -> Result<T, HandshakeError> {
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::base::wire::VERSION;
     use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
@@ -528,9 +535,27 @@ mod tests {
     #[tokio::test]
     async fn an_older_end_is_refused_with_the_way_to_upgrade() {
         let [dialled, accepted] = meet(&hello("a"), [PROTOCOL_MIN - 1, VERSION], [None; 2], None).await;
-        assert!(dialled.is_err() && why(accepted).contains("to 0.9.0 first"));
+        assert!(dialled.is_err() && why(accepted).contains("stop all members"));
         let [dialled, accepted] = meet(&hello("a"), [VERSION, PROTOCOL_MIN - 1], [None; 2], None).await;
-        assert!(accepted.is_err() && why(dialled).contains("or stop all members"));
+        assert!(accepted.is_err() && why(dialled).contains("stop all members"));
+    }
+
+    #[tokio::test]
+    async fn a_member_in_any_format_serves_clients_of_the_last_release_and_refuses_older_ones() {
+        let client = Hello { party: ConnectionParty::Client, ..hello("a") };
+        for format in PROTOCOL_MIN..=VERSION {
+            assert!(meet(&client, [CLIENT_MIN, format], [None; 2], None).await.iter().all(Result::is_ok));
+            for outcome in meet(&client, [CLIENT_MIN - 1, format], [None; 2], None).await {
+                assert!(outcome.as_ref().is_err_and(HandshakeError::is_permanent));
+                assert!(why(outcome).contains("Upgrade each client of a release before 0.10.0"));
+            }
+        }
+    }
+
+    #[test]
+    fn a_hello_ends_as_the_last_release_expects() {
+        let tail = HelloTail { route: Some(5), identity: 7 }.to_bytes();
+        assert_eq!(tail[..], [1, 1, 1, 1, 5, 0, 0, 0, 1, 7, 0, 0, 0, 0, 0, 0, 0]);
     }
 
     #[tokio::test]

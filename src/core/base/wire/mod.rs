@@ -24,8 +24,10 @@ pub mod value;
 pub const VERSION: u16 = if cfg!(feature = "raised-version") { 12 } else { 11 };
 /// The oldest version that this build still reads.
 pub const VERSION_MIN: u16 = 1;
-/// The oldest version that members and clients speak. Only stored data may be older.
+/// The oldest version that a member speaks, such as the host of a `local:` directory. Only stored data may be older.
 pub const PROTOCOL_MIN: u16 = 9;
+/// The oldest version that a client must know. Older clients would misread the jobs and results that newer ones store.
+pub const CLIENT_MIN: u16 = 10;
 
 /// A value that can be encoded.
 pub trait Encode {
