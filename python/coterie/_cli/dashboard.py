@@ -24,7 +24,7 @@ Limits:
 - It sorts up to 1,000 failures by time. If there are more, it lists a sample of that size.
 - With --show-values, it shows the first 2,000 characters of a job's arguments or progress, as JSON.
 - If a lock has more than 1,000 clients, its holder is not shown, and all clients count as waiting.
-- A table is cached for 20 times as long as it took to read, but for at least 1 and at most 30 seconds. The
+- A table is cached for 20 times the CPU time that reading it took, but for at least 1 and at most 30 seconds. The
   number of jobs does not affect that time. In the table of keys, a count from 20,000 on is cached for 30 seconds.
 
 Security:

@@ -5,15 +5,18 @@ from __future__ import annotations
 import json
 import pickle
 import shlex
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from urllib.request import ProxyHandler, build_opener
 
 import pytest
 
 import coterie
 from coterie import _coterie
 from coterie.__main__ import main
+from coterie._base.system import console
 from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.connect.directories import LocalDirectory
 from coterie._cluster.member.dialer import Dialer
@@ -204,7 +207,7 @@ def test_the_doctor_has_the_findings_of_the_dashboard(
         [paused] = doctor()
         dialer = Dialer(TIMEOUT, "coterie", LocalDirectory.of(url).secret_file, None)
         assert paused in Overview(url, dialer).read()["findings"]
-        assert main(shlex.split(paused["command"])[1:]) == 0
+        assert main(console.split(paused["command"])[1:]) == 0
         assert capsys.readouterr().out == "resumed send\n"
         assert [it["fault"] for it in doctor()] == ["no worker"]
         new = Tasks("shop", client, ttl=600)
@@ -244,6 +247,45 @@ def test_the_commands_run_in_another_directory(
             )
             == 1
         )
+
+
+@pytest.mark.slow
+def test_the_commands_work_for_plain_items(capsys: pytest.CaptureFixture[str]) -> None:
+    with coterie.Cluster(1) as cluster, cluster.connect(timeout=TIMEOUT) as client:
+        with client.queue("plain", tries=1, ttl=600) as plain:
+            for value in "ab":
+                plain.put(value)
+                plain.get().give_back(reason=f"bad {value}")
+        with build_opener(ProxyHandler({})).open(f"{cluster.dashboard()}state?queue=plain") as response:
+            second, first = (it["commands"] for it in json.load(response)["queue"]["failed_jobs"]["rows"])
+        for command in (first["show"], first["retry"], second["discard"]):
+            assert main([*console.split(command)[1:], "--timeout", "60"]) == 0
+        assert capsys.readouterr().out.endswith("bad a\nretried 1 job\ndiscarded 1 job\n")
+        assert (view(client, "plain")["waiting"], view(client, "plain")["failed"]) == (1, 0)
+
+
+@pytest.mark.slow
+@pytest.mark.unix("tools")
+@pytest.mark.requires(package="django")
+def test_the_commands_work_for_djangos_jobs_without_their_site(tmp_path: Path) -> None:
+    url = f"local:{tmp_path / 'store'}"
+    backend = {"BACKEND": "coterie.tasks.DjangoBackend", "OPTIONS": {"url": url, "tries": 1}}
+    (tmp_path / "settings.py").write_text(f"TASKS = {{'default': {backend!r}}}")
+    (tmp_path / "shop.py").write_text(
+        "from django.tasks import task\n@task\ndef charge(card): raise KeyError(card)"
+    )
+    python = f"DJANGO_SETTINGS_MODULE=settings {shlex.quote(sys.executable)}"
+    with coterie.connect(url, timeout=TIMEOUT) as client:
+        paste(f"{python} -c 'import shop; shop.charge.enqueue(\"{SECRET}\")'", tmp_path)
+        paste("coterie worker settings --burst --concurrency 1", tmp_path)
+        page = Overview(url, Dialer(TIMEOUT, "coterie", LocalDirectory.of(url).secret_file, None))
+        state = page.read(queue="django.default.default")
+        [failure] = state["queue"]["failed_jobs"]["rows"]
+        assert (failure["task"], failure["error"]) == ("shop.charge", "KeyError")
+        assert SECRET not in json.dumps(state)
+        assert f"shop.charge('{SECRET}')" in paste(failure["commands"]["show"], tmp_path / "other")
+        assert paste(failure["commands"]["retry"], tmp_path / "other") == "retried 1 job\n"
+        assert [fault for fault, _ in findings(client)] == ["no worker"]
 
 
 @pytest.mark.slow

@@ -25,7 +25,8 @@ from coterie.exceptions import AuthError, CoterieError
 _REUSE = 1.0
 _REUSE_MAX = 30.0
 _HISTORY = 600
-# Cache a table for `_REST` times the duration of its query, so that a store with very many names is asked less often.
+# Cache a table for `_REST` times the CPU time of its query, so that a store with very many names is asked less often.
+# Waiting does not count, because the page must stay fresh while the cluster is busy.
 _REST = 20
 
 
@@ -59,8 +60,6 @@ class Overview:
         self._examined = -math.inf
         # The cached tables, each with the time at which it expires.
         self._tables: dict[_Table, tuple[float, Row]] = {}
-        # How long the last query of each kind of table took.
-        self._durations: dict[str, float] = {}
         self._large_counts: LargeCounts = {}
         # Once true, it is not asked again, because the members log each refused read.
         self._is_restricted = False
@@ -183,13 +182,10 @@ class Overview:
         reader: Reader = Contents(*settings)
         if hasattr(Queues, table.name):
             reader = Queues(*settings, self._commands, shows_values=self._shows_values)
-        began = time.monotonic()
+        began = time.thread_time()
         rows = getattr(reader, table.name)(*table.arguments)
         now = time.monotonic()
-        # One slow query, such as the first count of a long queue, does not make a table stale.
-        duration = min(now - began, self._durations.get(table.name, 0.0))
-        self._durations[table.name] = now - began
-        self._tables[table] = now + max(_REUSE, min(_REST * duration, _REUSE_MAX)), rows
+        self._tables[table] = now + max(_REUSE, min(_REST * (time.thread_time() - began), _REUSE_MAX)), rows
         self._own_reads += reader.requests
         self._own_writes += reader.commands
         if isinstance(reader, Queues):
