@@ -651,7 +651,7 @@ def test_lowest(shell: Shell) -> None:
     shell.run("scripts/servers.sh", env={"SERVERS": "postgres"})
     lowest = shell.enter(Environment(".venv-lowest", PYTHONS[0], is_pinned=False), is_new=True)
     # They are installed together, so that bounds that conflict fail here.
-    versions = lowest_versions("array", "cron", "dask", "etcd", "metrics", "ml", "ray", "redis", "zookeeper")
+    versions = lowest_versions("array", "cron", "dask", "metrics", "ml", "ray", "redis", "zookeeper")
     lowest.install(built_wheel(), *versions, "--group", "test")
     names = [
         "array/test_numpy_functions",

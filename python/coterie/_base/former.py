@@ -2,32 +2,11 @@
 
 from __future__ import annotations
 
-import sys
 from importlib import import_module
 from importlib.machinery import ModuleSpec
-from operator import attrgetter
 from types import ModuleType
 
 _TWINS = {"asynchronous": "async", "synchronous": "sync"}
-_CACHE_NAMES = "_Cache _Cache.close _Cache.delete _Cache.invalidate _Cache.invalidate_method"
-
-# The private names in pickles of handles and rings that have moved, and the module that defines them now. They still
-# pickle under the path on the left, which the previous release reads during an upgrade. That module calls
-# `keep_pickled_paths` at its end.
-# All modules in this file are relative to `coterie`.
-PICKLED_PATHS = {
-    "_cluster.connect.jobs:JobStore TaskSpec _Space": "tasks._store",
-    "_cluster.recipes.asynchronous.mirrors:Source": "_cluster.recipes.followers_async",
-    "_cluster.recipes.asynchronous.objects:_unpickled": "_cluster.recipes.objects.objects_async",
-    **{
-        f"_cluster.recipes.caches.{twin}.caches:{_CACHE_NAMES}": f"_cluster.recipes.caches.caches_{suffix}"
-        for twin, suffix in _TWINS.items()
-    },
-    "_cluster.recipes.results:Method": "_cluster.recipes.caches.results",
-    "_cluster.recipes.synchronous.mirrors:Source": "_cluster.recipes.followers_sync",
-    "_cluster.recipes.synchronous.objects:_unpickled": "_cluster.recipes.objects.objects_sync",
-    "ring:_restore": "ring._ring",
-}
 
 
 def _moved(former: str, package: str, names: str) -> dict[str, tuple[str, ...]]:
@@ -40,10 +19,12 @@ def _recipes(*modules: str) -> tuple[str, ...]:
 
 
 # Each former module or package, and the modules in which its names are searched, in order. The first row that matches
-# a path applies. `.*` stands for the rest of that path, if a package was renamed as a whole.
+# a path applies. `.*` stands for the rest of that path, if a package was renamed as a whole. All modules are relative
+# to `coterie`.
 _MOVED_MODULES = {
     "_client.asynchronous": ("aio",),
     "_client": ("client", ""),
+    "_cluster.connect.jobs": ("tasks._store",),
     **_moved("_cluster.recipes", "_cluster.recipes.caches", "results"),
     **_moved("_cluster.recipes", "_cluster.recipes.objects", "attributes fingerprints imports methods"),
     **_moved("_cluster.recipes", "_cluster.recipes.objects", "object_copies plain proxies records"),
@@ -129,27 +110,13 @@ _TEXTBOOK_NAMES = frozenset(
 )
 
 
-def keep_pickled_paths(module: str) -> None:
-    """Make the classes and functions that have moved into a module pickle under their paths in `PICKLED_PATHS`."""
-    for paths, defining_module in PICKLED_PATHS.items():
-        if f"coterie.{defining_module}" == module:
-            former, _, names = paths.partition(":")
-            # cloudpickle sends a class by value unless its module is loaded.
-            import_module(f"coterie.{former}")
-            for name in names.split():
-                attrgetter(name)(sys.modules[module]).__module__ = f"coterie.{former}"
-
-
 def _find_successors(module: str) -> list[str] | None:
     """Return the modules that define the names of a former module or package; None if there was no such module."""
-    moves = [(paths.partition(":")[0], successor) for paths, successor in PICKLED_PATHS.items()]
-    successors = [successor for former, successor in moves if former == module]
     for former, others in _MOVED_MODULES.items():
         if f"{module}.".startswith(f"{former}."):
             rest = module.removeprefix(former)
-            return successors + [other.replace(".*", rest) for other in others]
-    is_package = any(former.startswith(f"{module}.") for former, _ in moves)
-    return successors if successors or is_package else None
+            return [other.replace(".*", rest) for other in others]
+    return None
 
 
 def remedy_for(name: str) -> str | None:

@@ -22,7 +22,6 @@ from typing import (
 
 from coterie import _coterie
 from coterie._base.address import safe_repr
-from coterie._base.former import keep_pickled_paths
 from coterie._base.types import Key, Weights, checked_weight, overrides, weighed
 from coterie.exceptions import ConfigError, UnknownNodeError
 from coterie.ring._display import SLICES, ring_html
@@ -490,4 +489,5 @@ def _address_error(node: object) -> ConfigError:
     )
 
 
-keep_pickled_paths(__name__)
+# The keys of cached results contain this path if a ring is among the arguments.
+_restore.__module__ = "coterie.ring"

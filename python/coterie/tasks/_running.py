@@ -25,7 +25,7 @@ from coterie.tasks._current import Run, RunningJob, current, current_job  # noqa
 from coterie.tasks._exceptions import ExceptionRecord, record_exception
 from coterie.tasks._states import ERROR
 from coterie.tasks._store import Attempt, Call, Hook, JobStore, UnknownTaskError, is_generator
-from coterie.tasks._values import JobReference, decode_result, decoded, encode_result, is_in_queue, to_json
+from coterie.tasks._values import JobReference, decode_result, decoded, encode_result, is_in_queue
 
 # The characters of a traceback that are kept. Its end says the most.
 _TRACE_MAX = 16_000
@@ -455,8 +455,7 @@ def _outcome_of_result(run: Run, call: Call) -> Outcome:
 
 def encoded_result(call: Call) -> bytes:
     """Return what a call has returned, or raise the reason why it cannot be stored."""
-    encode = encode_result if call.keeps_types else to_json
-    if len(result := encode(call.value)) > REQUEST_MAX:
+    if len(result := encode_result(call.value)) > REQUEST_MAX:
         raise ValueError(f"the result has {len(result):,} bytes, and the limit is 1.5 MB")
     return result
 

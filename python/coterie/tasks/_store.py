@@ -29,7 +29,6 @@ from urllib.parse import quote
 
 from coterie import _coterie
 from coterie._base import simulated
-from coterie._base.former import keep_pickled_paths
 from coterie._cluster.client.connections import origin_of
 from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.client.cores import Compare, Step, TransactionReply
@@ -178,8 +177,6 @@ class Call:
         self.hooks: list[Hook] = []
         #: What the function has returned.
         self.value: object = None
-        #: Whether the job's result keeps its types.
-        self.keeps_types = False
 
 
 class _Space(Budget):
@@ -354,9 +351,7 @@ class JobStore:
             if task.is_handler and "failure" in job
             else job["args"]
         )
-        call = Call(task, self.tries, args, job["kwargs"])
-        call.keeps_types = "format" in job
-        return call
+        return Call(task, self.tries, args, job["kwargs"])
 
     def report_failure(self, attempt: Attempt, tries: list[dict[str, Any]], error: BaseException) -> None:
         """In the worker, tell a framework that a job has failed for good, where the job's process could not."""
@@ -550,6 +545,3 @@ def check_address(first: tuple[str, str] | None, url: str | None) -> None:
             f"the working directory has changed since the tasks were imported, so {now[0]} now means {now[1]}, "
             f"where the workers of {first[1]} do not look: give an absolute path"
         )
-
-
-keep_pickled_paths(__name__)

@@ -12,11 +12,7 @@ those of `store/scheduler/keys.rs`, a job may have these rules:
   a handler. So any worker can end it.
 - ``"unique_until"``: until when it absorbs duplicates, and so its result is kept.
 
-Release 0.9.0 knows no tags. So that it never takes one for a dict:
-
-- A job with tags has a suffix in its task's name. An old worker does not know that task, and leaves the job to another.
-- A result with tags has a prefix that is not JSON.
-- A job without ``"format"`` gets no tags in its result, because 0.9.0 has enqueued it and may be waiting for it.
+A job or a result with tags begins with a mark, so that all others are read as plain JSON, which is faster.
 """
 
 from __future__ import annotations
@@ -38,8 +34,10 @@ from coterie._coterie import tagged_json
 if TYPE_CHECKING:
     from coterie.tasks._store import JobStore
 
+# Workers of 0.10.0 store the result of a job without this field as plain JSON.
 _FORMAT = 2
 _TAGGED_JOB = b'{"tagged": true, '
+# Release 0.10.0 appends this to the task of a job with tags.
 _TAGGED_TASK = " (for workers newer than 0.9.0)"
 _TAGGED_RESULT = b"for clients newer than 0.9.0: "
 _ENQUEUED = re.compile(rb', "enqueued": ([\d.]+)\}$')
@@ -79,11 +77,7 @@ def encode_job(
         fields["depth"] = depth
     fields["enqueued"] = enqueued
     job, has_tags = tagged_json(fields, functools.partial(_tag_argument, jobs))
-    if not has_tags:
-        return job, jobs
-    # The name cannot contain these, because its quotes are escaped.
-    rest = job[job.index(b', "args": ' if line is None else b', "line": ') :]
-    return b'%b"task": %b%b' % (_TAGGED_JOB, to_json(task + _TAGGED_TASK), rest), jobs
+    return _TAGGED_JOB + job[1:] if has_tags else job, jobs
 
 
 def encode_handler(

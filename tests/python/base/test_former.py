@@ -6,7 +6,6 @@ tests/releases/mixed/test_pickles.py has that release read this build's pickles.
 from __future__ import annotations
 
 import pickle
-import sys
 from importlib import import_module
 from operator import attrgetter
 from pathlib import Path
@@ -27,8 +26,23 @@ RECORDED_PATHS = {
     for version in ("0.6.0", "0.9.0", "0.10.0")
 }
 #: The private paths that pickles of handles and rings may name. A new class that they need gets a public name.
-FROZEN = RECORDED_PATHS["0.10.0"]
-REMEDY = "give a new class a public name; after a move, see _base/former.py"
+FROZEN = RECORDED_PATHS["0.10.0"] | {
+    # That release defines these here, although its own pickles name other modules.
+    f"coterie.{module}:{name}"
+    for module, names in {
+        "_cluster.recipes.caches.caches_sync": (
+            "_Cache _Cache.close _Cache.delete _Cache.invalidate _Cache.invalidate_method"
+        ),
+        "_cluster.recipes.caches.results": "Method",
+        "_cluster.recipes.followers_async": "Source",
+        "_cluster.recipes.followers_sync": "Source",
+        "_cluster.recipes.objects.objects_async": "_unpickled",
+        "_cluster.recipes.objects.objects_sync": "_unpickled",
+        "tasks._store": "JobStore TaskSpec _Space",
+    }.items()
+    for name in names.split()
+}
+REMEDY = "give a new class a public name; after a move, see CONTRIBUTING.md"
 
 
 def load(path: str) -> object:
@@ -52,7 +66,7 @@ def test_the_pickles_of_handles_name_only_public_and_frozen_paths(cluster, conne
         paths = samples.names_in_pickles(samples.handles(client))
     for dumps in (pickle.dumps, cloudpickle.dumps):
         paths |= samples.names_in(samples.pickle_asynchronous_handles(cluster, dumps))
-    assert "coterie._cluster.connect.jobs:JobStore" in paths
+    assert "coterie.tasks._store:JobStore" in paths
     assert not unknown(paths), REMEDY
 
 
@@ -74,24 +88,6 @@ def test_each_path_in_the_pickles_of_a_release_loads(version) -> None:
         except ModuleNotFoundError as error:
             if error.name != "distributed":  # an optional dependency
                 raise
-
-
-def test_each_row_of_the_table_moves_frozen_paths() -> None:
-    for paths, successor in former.PICKLED_PATHS.items():
-        module, names = paths.split(":")
-        assert module != successor
-        twin = module.replace(
-            ".asynchronous.", ".synchronous."
-        )  # the record lacks a cached coroutine function
-        assert {f"coterie.{twin}:{name}" for name in names.split()} <= FROZEN
-
-
-def test_a_module_can_move_out_of_a_package_that_is_gone(monkeypatch) -> None:
-    monkeypatch.setitem(former.PICKLED_PATHS, "_gone.rings:Jump", "ring")
-    try:
-        assert load("coterie._gone.rings:Jump") is coterie.ring.Jump
-    finally:
-        del sys.modules["coterie._gone.rings"], sys.modules["coterie._gone"], coterie._gone
 
 
 @pytest.mark.parametrize("version", RECORDED_PATHS)

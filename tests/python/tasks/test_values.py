@@ -105,14 +105,24 @@ def test_other_values_are_refused_at_enqueue_and_at_result(tasks, make, reason):
         job.result(timeout=0)
 
 
-def test_a_job_without_a_format_keeps_the_rules_of_json(tasks):
+def test_the_arguments_of_a_job_without_the_mark_are_plain_json(tasks):
     seen = []
     tasks.task(lambda value: seen.append(value) or {7: (1,)}, name="old")
     tasks.queue.put('{"task": "old", "args": [{"~tuple": [1]}], "kwargs": {}}')
     [item] = tasks.client.kv.range(tasks._store.keys.items)
     tasks.drain()
     assert seen == [{"~tuple": [1]}]
-    assert tasks.job(item.key.decode().rpartition("/")[2]).result(timeout=0) == {"7": [1]}
+    assert tasks.job(item.key.decode().rpartition("/")[2]).result(timeout=0) == {7: (1,)}
+
+
+def test_a_stored_job_with_a_suffix_in_the_name_of_its_task_runs(tasks):
+    seen = []
+    tasks.task(seen.append, name="old")
+    tasks.queue.put(
+        '{"tagged": true, "task": "old (for workers newer than 0.9.0)", "args": [{"~tuple": [1]}], "kwargs": {}}'
+    )
+    tasks.drain()
+    assert seen == [(1,)]
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ A released lock's file is deleted, so tokens come from the directory's counter. 
 locked, and whoever locks one checks that its path still leads to it. A lock that is in demand keeps its file a little
 longer, because creating one takes most of an acquisition's time.
 
-Releases up to 0.9.0 count only in the lock's own file. They write a token without a plus sign, and such a file stays.
+A process that may not write the counter counts in the lock's own file. Its token has no plus sign, and the file stays.
 """
 
 from __future__ import annotations
@@ -40,8 +40,6 @@ from coterie.exceptions import ConfigError, StoppedError, StorageError, Unavaila
 _NAP = 0.02
 # Seconds before a caller retries, if a leader lookup or a deletion has locked the file for a moment.
 _PROBE = 0.0005
-# The maximum number of leaderless elections that a client remembers.
-_VACANT_MAX = 1024
 # The byte offsets of the waiters' mark and of the token in the file.
 _MARK = 4
 _HEAD = 8
@@ -297,8 +295,6 @@ class FilesCore(Backend):
         # Files on disk are not kept open for reuse. It would save little, because syncing takes much longer
         # than opening. An open file would also keep its file system busy.
         self._reuse_for = _REUSE_FOR if parts.scheme == "shm" else 0.0
-        # For each election that had no leader when it was last probed, the `_state` of its file at that time.
-        self._vacant: dict[str, tuple[int, ...]] = {}
 
     def acquire(
         self,
@@ -388,18 +384,11 @@ class FilesCore(Backend):
         """Return an election's leader as an entry with the file's path as its key; None without a leader."""
         path = _path(self._directory, encoded(name), True)
         with contextlib.suppress(FileNotFoundError), Path(path).open("rb") as file:
-            # If there was no leader, skip the lookup until the file changes, as it does with every new leader. A lookup
-            # locks the file briefly, and candidates on older Coterie releases give up if they find it locked.
-            if self._vacant.get(path) == _state(file.fileno()):
-                return None
             # The shared lock is granted only if there is no leader.
             if not files.try_lock(file.fileno(), shared=True):
                 token, value, _ = _read(file.fileno(), _size(file.fileno()))
                 # If the file has no token yet, the first candidate has not finished its campaign.
                 return (os.fsencode(path), value, token, token, 1, 0) if token else None
-            if len(self._vacant) >= _VACANT_MAX:
-                self._vacant.clear()
-            self._vacant[path] = _state(file.fileno())
             files.unlock(file.fileno())
         return None
 
@@ -413,12 +402,6 @@ class FilesCore(Backend):
 
 def _size(descriptor: int) -> int:
     return os.fstat(descriptor).st_size
-
-
-def _state(descriptor: int) -> tuple[int, ...]:
-    """Return numbers that change with each acquisition, even if the file was deleted and its inode used again."""
-    status = os.fstat(descriptor)
-    return status.st_ino, status.st_ctime_ns, _read(descriptor, status.st_size)[0]
 
 
 def _read(descriptor: int, size: int) -> tuple[int, bytes, bool]:

@@ -9,7 +9,6 @@ from datetime import timedelta
 from functools import cached_property
 from typing import Any, NamedTuple, Self, TypeVarTuple, cast
 
-from coterie._base.former import keep_pickled_paths
 from coterie._cluster.client.arguments import request_timeout
 from coterie._cluster.client.connections import Connection, origin_of
 from coterie._cluster.client.contexts_async import BaseClient, context_of
@@ -259,6 +258,3 @@ async def flush_all(core: Core) -> None:
             timeout = _RETRY_INTERVAL
     for follower in unflushed.copy():  # a late flush may still change the list
         follower.report_unflushed()
-
-
-keep_pickled_paths(__name__)

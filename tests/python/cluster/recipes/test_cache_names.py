@@ -250,6 +250,5 @@ def test_a_result_of_an_earlier_release_is_used_unless_the_name_is_known_to_be_s
     assert first("tea") == 7
     second = client.cached("old shop", ttl=600)(stock)
     assert (first("tea"), second("tea")) == (3, 100)
-    store_as_earlier_release()  # after its `invalidate`
+    store_as_earlier_release()
     assert (first("tea"), second("tea")) == (3, 100)
-    assert calls.count("stock") == 2

@@ -123,7 +123,7 @@ class Plain:
         return Plain, ()
 
 
-def test_a_method_is_invalidated_with_or_without_its_instance(client: Client) -> None:
+def test_a_method_is_invalidated_through_its_instance_or_its_class(client: Client) -> None:
     prices = [0]
 
     class Shop(Plain):
@@ -140,7 +140,6 @@ def test_a_method_is_invalidated_with_or_without_its_instance(client: Client) ->
     shop = Shop()
     for invalidate in (
         lambda: shop.price.invalidate("tea", "usd"),
-        lambda: shop.price.invalidate(shop, "tea", "usd"),
         lambda: Shop.price.invalidate(shop, "tea", _currency="usd"),
     ):
         old = shop.price("tea", "usd")
@@ -150,10 +149,12 @@ def test_a_method_is_invalidated_with_or_without_its_instance(client: Client) ->
         assert shop.price("tea", "usd") == prices[0]
     with pytest.raises(TypeError, match="_article"):
         shop.price.invalidate()
-    assert shop.fee("tea") == 3
+    with pytest.raises(TypeError, match="too many"):
+        shop.price.invalidate(shop, "tea", "usd")
+    assert shop.fee("tea") == 2
     prices[0] += 1
     shop.fee.invalidate("tea")
-    assert Shop.fee("tea") == 4
+    assert Shop.fee("tea") == 3
     assert shop.price == shop.price
     assert (shop.price.__doc__, [*inspect.signature(shop.price).parameters]) == (
         "Return a price.",

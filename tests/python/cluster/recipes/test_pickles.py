@@ -1,4 +1,4 @@
-"""Pickles of the recipes name the modules of release 0.5.0, so that earlier and later releases read each other's."""
+"""Pickles of the recipes name modules that exist, and those that name former modules still load."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def names_in(data: bytes) -> set[str]:
 
 
 @pytest.mark.parametrize("dumps", [pickle.dumps, cloudpickle.dumps], ids=["pickle", "cloudpickle"])
-def test_pickles_name_the_former_modules(cluster: coterie.Cluster, dumps: Any) -> None:
+def test_pickles_name_the_defining_modules(cluster: coterie.Cluster, dumps: Any) -> None:
     async def pickled_in_a_loop() -> bytes:
         async with coterie.aio.connect(cluster.url, secret=cluster.secret, timeout=30) as client:
             return dumps([await client.object("pickled", dict), client.queue("pickled")])
@@ -44,14 +44,14 @@ def test_pickles_name_the_former_modules(cluster: coterie.Cluster, dumps: Any) -
         assert names_in(dumps(handles)) == {
             "counters:FrozenTally",
             "counters:Tally",
-            "synchronous.mirrors:Source",
-            "synchronous.objects:_unpickled",
+            "followers_sync:Source",
+            "objects.objects_sync:_unpickled",
         }
     assert names_in(asyncio.run(pickled_in_a_loop())) == {
-        "asynchronous.mirrors:Source",
-        "asynchronous.objects:_unpickled",
+        "followers_async:Source",
+        "objects.objects_async:_unpickled",
     }
-    assert names_in(dumps(Method)) == {"results:Method"}
+    assert names_in(dumps(Method)) == {"caches.results:Method"}
 
 
 @pytest.mark.parametrize(

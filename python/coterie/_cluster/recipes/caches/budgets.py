@@ -32,7 +32,7 @@ class Budget:
     each time it has stored a quarter of the budget, and evicts results until a quarter of the budget is free.
     """
 
-    # The path that the previous release reads in pickles. `PICKLED_PATHS` would import that module at once.
+    # The path that the last release reads in pickles.
     __module__ = "coterie._cluster.recipes.caches.results"
 
     def __init__(self, budget: int | str) -> None:

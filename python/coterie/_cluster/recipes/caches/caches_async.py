@@ -13,7 +13,6 @@ from datetime import timedelta
 from itertools import starmap
 from typing import Any
 
-from coterie._base.former import keep_pickled_paths
 from coterie._base.simulated import PerProcess
 from coterie._cluster.client.arguments import refused, seconds
 from coterie._cluster.client.contexts_async import BaseClient, Context, context_of
@@ -118,14 +117,6 @@ class _Cache(Cache[BaseClient]):
 
     async def invalidate_method(self, instance: object, /, *args: object, **named: object) -> None:
         """Call `invalidate` for a method of an instance."""
-        # Programs written for release 0.4.0 pass the instance explicitly, so try the arguments both with and
-        # without `instance` in front. Deleting an extra result does no harm.
-        if "self" in named or (args and isinstance(args[0], type(instance))):
-            with contextlib.suppress(TypeError):
-                await self.invalidate(*args, **named)
-                with contextlib.suppress(TypeError):
-                    await self.invalidate(instance, *args, **named)
-                return
         await self.invalidate(instance, *args, **named)
 
     async def delete(self) -> None:
@@ -205,15 +196,12 @@ class _Cache(Cache[BaseClient]):
                     if call.key != call.base:  # avoid reading the results of all other functions
                         call.choose_key(await context.kv.get(call.base))
                     values = {entry.key.decode(): entry.value for entry in await context.kv.range(call.key)}
-                    has_label = call.key != call.base or call.choose_key(
-                        values.get(call.base), values.get(call.base + results.COMPUTING)
-                    )
+                    if call.key == call.base:
+                        call.choose_key(values.get(call.base), values.get(call.base + results.COMPUTING))
                     # The previous holder of the lock may have stored a result meanwhile.
                     if call.read(values.get(call.key)) < self._ttl:
                         return
                     if (marker := values.get(call.marker, b"")) == before or not marker.endswith(_FAILED):
-                        if not has_label and any(results.OTHERS in key[len(call.base) :] for key in values):
-                            await context.kv.delete(prefix=call.base + results.OTHERS)
                         call.plain_key = self._keys.plain_key(args, named)
                         await self._renew(context, call, compute)
                         return
@@ -355,6 +343,3 @@ async def measure(context: Context, budget: Budget) -> None:
     with contextlib.suppress(RequestError):
         budget.quota = json.loads(await context.core.report(NO_RECORDS, context.timeout))["quota"]
         budget.free = budget.quota - (await context.status(context.timeout)).bytes
-
-
-keep_pickled_paths(__name__)

@@ -21,7 +21,6 @@ from math import inf
 from types import FunctionType, MethodType
 from typing import Any, Final, Generic, NamedTuple, TypeVar, cast
 
-from coterie._base.former import keep_pickled_paths
 from coterie._cluster.client.arguments import refused
 from coterie._cluster.client.connections import connectors
 from coterie._cluster.client.values import Entry
@@ -166,9 +165,8 @@ class Keys:
 class Call:
     """One call of a cached function, and its result once it is known.
 
-    The arguments alone give the key `base`, where the first function of a name stores its result, as earlier releases
-    do. Other functions use keys below it. An earlier release's `invalidate` deletes only `base`, so those keys count only
-    while `base` or its marker has a label: a caller that finds none deletes them before it computes.
+    The arguments alone give the key `base`, where the first function of a name stores its result. Other functions use
+    keys below it.
     """
 
     def __init__(self, base: str, ending: bytes, age_max: float, identity: Identity) -> None:
@@ -202,11 +200,10 @@ class Call:
         """Return the value of the link to a stored value. It has the same age and lifetime."""
         return stored[: stored.index(b"\n") + 1] + self.label()
 
-    def choose_key(self, *stored: bytes | None) -> bool:
-        """Choose `key` by the values of `base` and its marker. Return whether one of them has a label."""
+    def choose_key(self, *stored: bytes | None) -> None:
+        """Choose `key` by the values of `base` and its marker."""
         tag = next(filter(None, (_label_of(value)[0] for value in stored if value)), "")
         self.key = self.base if tag in ("", self._identity.tag) else self.own_key
-        return bool(tag)
 
     def label(self) -> bytes:
         """Return the line that marks a value as this function's."""
@@ -402,6 +399,3 @@ def _ending_of(function: Callable[..., object]) -> bytes:
 def _shapes_digest(values: list[object]) -> bytes:
     shapes = shapes_of(values)
     return digest_of(sorted(shapes.items())).encode() if shapes else b""
-
-
-keep_pickled_paths(__name__)

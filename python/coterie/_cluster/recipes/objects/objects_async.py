@@ -8,7 +8,6 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Self, cast
 
 from coterie._base.exports import public
-from coterie._base.former import keep_pickled_paths
 from coterie._cluster.client.arguments import refused
 from coterie._cluster.client.connections import keep, opening
 from coterie._cluster.client.contexts_async import BaseClient, context_of
@@ -254,6 +253,3 @@ async def open_object(
             raise
         follower = await follower_type(context, "object", replica()).open(replay=True)
     return shared_object(follower, source, linearizable=linearizable)
-
-
-keep_pickled_paths(__name__)

@@ -9,7 +9,6 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Self, cast
 
 from coterie._base.exports import public
-from coterie._base.former import keep_pickled_paths
 from coterie._cluster.client.arguments import refused
 from coterie._cluster.client.connections import keep, opening
 from coterie._cluster.client.contexts_sync import BaseClient, context_of
@@ -250,6 +249,3 @@ def open_object(
             raise
         follower = follower_type(context, "object", replica()).open(replay=True)
     return shared_object(follower, source, linearizable=linearizable)
-
-
-keep_pickled_paths(__name__)
