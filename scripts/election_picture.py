@@ -7,7 +7,7 @@ from pathlib import Path
 from coterie import raft, sim
 from coterie.sim._player.members import WorldNarrator
 from coterie.sim._player.reading import events_of
-from coterie.sim._player.recording import Event, Message, State
+from coterie.sim._player.recording import Message, PlayerEvent, State
 
 PICTURE = Path(__file__).parents[1] / "docs/pictures/election.svg"
 POINTS = {"n1": 260 + 62j, "n2": 400 + 190j, "n3": 120 + 190j}
@@ -15,7 +15,7 @@ COLORS = ["#c6ccd3", "#9ad2f2", "#f5c866", "#7fd1b9"]
 SECONDS_PER_EVENT = 1.8
 
 
-def election() -> list[Event]:
+def election() -> list[PlayerEvent]:
     """Return the events of two elections with the first leader's crash between them."""
     world = sim.World(lambda id: raft.Node(id, pre_vote=False), members=3, seed=7, record=True)
     world.run(seconds=0.5)

@@ -34,7 +34,7 @@ from coterie._pool.chunks import closure_generators
 from coterie._pool.functions import CallStyle, Dumper
 from coterie._pool.host import Host
 from coterie._pool.options import PoolOptions
-from coterie._pool.repeated_draws import Drawn, ReportingFunction, repetition_error
+from coterie._pool.repeated_draws import ReportingFunction, ResultWithDraws, repetition_error
 from coterie._serialization.namespaces import WorkerNamespace
 from coterie.exceptions import ConfigError, UnavailableError, WorkerDiedError
 
@@ -548,7 +548,7 @@ class Job:
 
     def _check_draws(self, outcome: _Outcome) -> _Outcome:
         """Fail an item that has drawn the same random numbers as another chunk."""
-        if type(drawn := outcome[1]) is not Drawn:
+        if type(drawn := outcome[1]) is not ResultWithDraws:
             return outcome
         if repeated := self._drawn.intersection(drawn.generators):
             return True, repetition_error(drawn.generators[repeated.pop()])

@@ -22,7 +22,7 @@ from coterie._serialization.generators import bit_generator, digest, global_gene
 from coterie.exceptions import ConfigError
 
 
-class Drawn(NamedTuple):
+class ResultWithDraws(NamedTuple):
     """The result of an item, and the generators from which it drew first: their classes' names, by position."""
 
     result: object
@@ -56,9 +56,9 @@ class ReportingFunction:
             elif watch.has_changed():
                 drawn[position] = type(self._generators[position]).__name__
                 del self._unchanged[position]
-        return self._report(Drawn(result, drawn)) if drawn else result
+        return self._report(ResultWithDraws(result, drawn)) if drawn else result
 
-    def _report(self, drawn: Drawn) -> object:
+    def _report(self, drawn: ResultWithDraws) -> object:
         return drawn
 
 
@@ -70,7 +70,7 @@ class WatchedFunction(ReportingFunction):
         self._directory = tempfile.mkdtemp(prefix="coterie-draws-")
         weakref.finalize(self, shutil.rmtree, self._directory, ignore_errors=True)
 
-    def _report(self, drawn: Drawn) -> object:
+    def _report(self, drawn: ResultWithDraws) -> object:
         for position, name in drawn.generators.items():
             try:
                 # The directory is gone if the program has dropped the map.

@@ -43,7 +43,7 @@ _RUNS_ATEXIT = CAN_FORK and stdlib.forks_run_atexit()
 
 
 # This is not a named tuple, because defining one takes as long as loading a module.
-class Plan:
+class TemplateInput:
     """The input of a template: the pool's settings, and the identity of the pool's process."""
 
     # Both fields are set when a template is launched. `numbers` holds the process numbers (used in names and
@@ -64,7 +64,7 @@ class Plan:
         return self.names.format(":".join(map(str, (*self.identity, number))))
 
 
-def serve(channel: socket.socket, plan: Plan) -> None:
+def serve(channel: socket.socket, plan: TemplateInput) -> None:
     """Fork and reap workers on request until the channel is closed, then end those that are left."""
     # The template and the workers stay in the program's process group, so that tasks can use the terminal. As
     # a result, Ctrl-C reaches them too. Ignore it, because the pool's process decides when to interrupt tasks.
@@ -123,7 +123,7 @@ def fork() -> int:
         return fork_process()
 
 
-def _start(channel: socket.socket, plan: Plan, worker: int, number: int, mask: Iterable[int]) -> int:
+def _start(channel: socket.socket, plan: TemplateInput, worker: int, number: int, mask: Iterable[int]) -> int:
     # Block SIGTERM during the fork. The worker ignores it at first, as the template does, so the signal could be lost.
     block_signals({signal.SIGTERM})
     try:
@@ -146,7 +146,7 @@ def _start(channel: socket.socket, plan: Plan, worker: int, number: int, mask: I
         os._exit(code)
 
 
-def _process(plan: Plan, worker: int, number: int) -> Any:
+def _process(plan: TemplateInput, worker: int, number: int) -> Any:
     process: Any = plan.process(target=work, args=(plan.setup, worker, plan.sentinel, True))
     # Workers appear as children of the pool's process, not of the template.
     stdlib.set_ancestry(process, (*plan.identity, number), plan.parent_id, plan.parent_name)

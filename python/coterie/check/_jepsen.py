@@ -13,7 +13,7 @@ from coterie.check._formats import READS, Record, lines_of
 from coterie.exceptions import ConfigError
 
 
-class Event(NamedTuple):
+class JepsenEvent(NamedTuple):
     """One event of a log: the call of an operation by a process, or its completion."""
 
     # The line number in the text.
@@ -36,7 +36,7 @@ def read(text: str, independent: bool | None) -> Sequence[Record]:
     return _operations(events)
 
 
-def _operations(events: Sequence[Event]) -> Sequence[Record]:
+def _operations(events: Sequence[JepsenEvent]) -> Sequence[Record]:
     records: list[dict[str, object]] = []
     pending: dict[str, dict[str, object]] = {}
     time = 0
@@ -64,7 +64,7 @@ def _operations(events: Sequence[Event]) -> Sequence[Record]:
     return records
 
 
-def _answer(record: dict[str, object], time: int, event: Event) -> None:
+def _answer(record: dict[str, object], time: int, event: JepsenEvent) -> None:
     # "info" means an unknown outcome: the operation may take effect at any later time, so it has no end.
     if event.kind == "info":
         return
@@ -89,7 +89,7 @@ def _answer(record: dict[str, object], time: int, event: Event) -> None:
 # ── Independent keys ────────────────────────────────────────────────────────────────────────────────────────────
 
 
-def _is_independent(events: Sequence[Event]) -> bool:
+def _is_independent(events: Sequence[JepsenEvent]) -> bool:
     """Return whether each value is `[key value]`, as `jepsen.independent` writes it, with nil for reads."""
     calls = [event for event in events if event.kind == "invoke"]
     if any(event.key is not None or not _is_pair(event.value) for event in calls):
@@ -105,7 +105,7 @@ def _is_pair(value: object) -> bool:
     return isinstance(value, tuple) and len(value) == 2
 
 
-def _of_key(event: Event) -> Event:
+def _of_key(event: JepsenEvent) -> JepsenEvent:
     if _is_pair(event.value):
         return event._replace(key=event.value[0], value=event.value[1])
     if event.kind == "invoke":
@@ -130,7 +130,7 @@ _LOGGED = re.compile(r"(?:TRACE|DEBUG|INFO|WARN|ERROR|FATAL)\s", re.MULTILINE)
 _MAPS = re.compile(r"(?:\s|,|;[^\n]*(?:\n|$))*(?:[\[({]|#[a-z])")
 
 
-def _events(text: str) -> Iterator[Event]:
+def _events(text: str) -> Iterator[JepsenEvent]:
     if _MAPS.match(text):
         for first, value, _ in _edn_values(text):
             for event in value if isinstance(value, tuple) else (value,):
@@ -149,7 +149,7 @@ def _events(text: str) -> Iterator[Event]:
         raise ConfigError("no line of this log is an event of Jepsen, such as `PROCESS :invoke :read nil`")
 
 
-def _of_map(line: int, event: Any) -> Event:
+def _of_map(line: int, event: Any) -> JepsenEvent:
     if isinstance(event, _MapWithLine):
         line = event.line
     try:
@@ -157,12 +157,14 @@ def _of_map(line: int, event: Any) -> Event:
         if kind not in _KINDS:
             raise ConfigError(f"line {line}: the type {kind!r} is not one of {', '.join(_KINDS)}")
         has_error = event.get("error") is not None or event.get("exception") is not None
-        return Event(line, event["process"], kind, operation, event.get("value"), event.get("key"), has_error)
+        return JepsenEvent(
+            line, event["process"], kind, operation, event.get("value"), event.get("key"), has_error
+        )
     except (KeyError, TypeError, AttributeError) as error:
         raise ConfigError(f"line {line} is not a Jepsen event: {error}") from error
 
 
-def _of_line(number: int, match: re.Match[str]) -> Event:
+def _of_line(number: int, match: re.Match[str]) -> JepsenEvent:
     process, kind, operation, rest = match.groups(default="")
     _, value, end = next(_edn_values(rest, number), (number, None, len(rest)))
     if kind in {"invoke", "ok"} and re.match(r"[\s,]+\d", rest[end:]):
@@ -171,7 +173,7 @@ def _of_line(number: int, match: re.Match[str]) -> Event:
         )
     # The error is free text and need not be EDN, so only its presence is checked.
     has_error = bool(rest[end:].strip())
-    return Event(number, _atom(process), kind, operation, value, None, has_error)
+    return JepsenEvent(number, _atom(process), kind, operation, value, None, has_error)
 
 
 # ── EDN ─────────────────────────────────────────────────────────────────────────────────────────────────────────

@@ -734,12 +734,12 @@ class World(_coterie.SimWorld):
             return player_of(self, [f"n{node}" for node in range(1, self.members + 1)], start=start, end=end)
         if start or end is not None:
             raise ConfigError("a live player shows the whole run; leave out start and end")
-        plan = _live.Plan(self.faults, tuple(self._script.calls), round(self.now + _live.AHEAD, 6))
+        plan = _live.LivePlan(self.faults, tuple(self._script.calls), round(self.now + _live.AHEAD, 6))
         session = _live.Session(plan, self._play_again, self._typed_request)
         verbs = {} if self._script.settings["clients"] else {"request": "Propose"}
         return _live.widget(session, self.now, verbs, "x")
 
-    def _play_again(self, plan: _live.Plan) -> tuple[Player, str]:
+    def _play_again(self, plan: _live.LivePlan) -> tuple[Player, str]:
         """Run a copy of this simulation with another plan. Return its player, and code that replays it."""
         script = replace(self._script, calls=list(plan.calls))
         world, _ = self._repeat(plan.faults, plan.seconds, record=True, script=script)

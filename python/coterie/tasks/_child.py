@@ -16,7 +16,7 @@ from coterie.tasks._protocol import End, StageChange, WorkerConnection
 from coterie.tasks._running import Outcome, Scope, Stage, outcome_of, run
 from coterie.tasks._shared_child import SharedChild
 from coterie.tasks._stacks import Place, StackServer
-from coterie.tasks._store import Attempt, Call, JobStore
+from coterie.tasks._store import Attempt, JobCall, JobStore
 
 
 def main(numbers: Sequence[int], store: JobStore | None = None) -> None:
@@ -94,7 +94,7 @@ class _Child:
     def _run_job(self, store: JobStore, attempt: Attempt, scope: Scope) -> Outcome:
         has_started = False
 
-        def report(call: Call, stage: Stage) -> None:
+        def report(call: JobCall, stage: Stage) -> None:
             nonlocal has_started
             job = attempt.job
             progress = StageChange(job, stage) if has_started else self._worker.start_of(job, call, stage)

@@ -46,7 +46,7 @@ from coterie.tasks._states import JobState
 from coterie.tasks._store import (
     DEFAULT_BUDGET,
     Attempt,
-    Call,
+    JobCall,
     JobStore,
     TaskSpec,
     UnknownTaskError,
@@ -260,12 +260,12 @@ class _QueueStore(JobStore):
         except ImportError:
             return False
 
-    def prepare(self, attempt: Attempt, job: dict[str, Any]) -> Call:
+    def prepare(self, attempt: Attempt, job: dict[str, Any]) -> JobCall:
         task = self._task(job)
         tries = [*attempt.history, {"worker": attempt.worker, "started": attempt.started}]
         result = self.result(task, attempt.job, job, TaskResultStatus.RUNNING, tries)
         context = [TaskContext(task_result=result)] if task.takes_context else []
-        call = Call(_spec_of(task), self.tries, [*context, *job["args"]], job["kwargs"])
+        call = JobCall(_spec_of(task), self.tries, [*context, *job["args"]], job["kwargs"])
         call.hooks.append(functools.partial(_signals, self.sender, call, result))
         return call
 
@@ -407,7 +407,7 @@ def _new_spec(
     return spec
 
 
-def _signals(sender: type, call: Call, result: TaskResult) -> Iterator[None]:
+def _signals(sender: type, call: JobCall, result: TaskResult) -> Iterator[None]:
     """Send Django's signals around a try. An error in a receiver is logged, and does not affect the job."""
     task_started.send_robust(sender, task_result=result)
     has_returned = False

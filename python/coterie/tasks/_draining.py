@@ -17,15 +17,15 @@ from typing import Any
 from coterie._base import simulated
 from coterie._base.system import signals
 from coterie._cluster.recipes.queues.backlog import StoredItem, rules_of, task_of
+from coterie._cluster.recipes.queues.enqueue_listeners import enqueue_listeners
 from coterie._cluster.recipes.queues.queues_sync import WorkQueue
-from coterie._cluster.recipes.queues.tested import enqueue_listeners
 from coterie.exceptions import CoterieError, TaskError
 from coterie.tasks import _framework as framework
 from coterie.tasks._counts import log_jobs_left, paused_tasks
 from coterie.tasks._drained_jobs import REREAD_MAX, AllJobs, jobs_to_drain
 from coterie.tasks._running import Outcome, Scope, exceeded, postponement, run, within_limit
 from coterie.tasks._settling import Settler, Try
-from coterie.tasks._store import Call, JobStore
+from coterie.tasks._store import JobCall, JobStore
 
 # A drain counts as endless after this many tries that enqueue a job or postpone their own, apart from those of the jobs
 # that it began with. That is twice as many as a job may have arguments.
@@ -167,7 +167,7 @@ class LocalScope(Scope):
     def run_try(self, store: JobStore, current: Try, on_start: Callable[[], None]) -> Outcome:
         """Run a try of a job in this scope."""
 
-        def report(call: Call, _: object) -> None:
+        def report(call: JobCall, _: object) -> None:
             if not current.tries:  # only the first stage counts
                 current.note_start(call.task.name, call.tries)
                 current.store_start()
@@ -186,7 +186,7 @@ class LocalScope(Scope):
     def _note_enqueued(self, *_: object) -> None:
         self.has_enqueued = True
 
-    def call_task(self, call: Call) -> Any:
+    def call_task(self, call: JobCall) -> Any:
         if (process := simulated.current.process) is None:
             return self._call_within_limit(call)
         process.trace_task(call.task.function)
@@ -199,7 +199,7 @@ class LocalScope(Scope):
         process.note_try(self._job, call.task.name, None)
         return value
 
-    def _call_within_limit(self, call: Call) -> Any:
+    def _call_within_limit(self, call: JobCall) -> Any:
         function = functools.partial(call.task.function, *call.args, **call.kwargs)
         if (limit := call.task.time_limit or self.time_limit) is None:
             return self.call(function)

@@ -18,7 +18,7 @@ from coterie._cluster.recipes.queues.backlog import (
     unchanged,
     with_rules,
 )
-from coterie._cluster.recipes.queues.tested import note_enqueued
+from coterie._cluster.recipes.queues.enqueue_listeners import note_enqueued
 from coterie.exceptions import RequestError
 from coterie.tasks._store import JobStore
 from coterie.tasks._values import encode_handler, handler_name, to_json

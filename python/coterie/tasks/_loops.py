@@ -15,8 +15,8 @@ from coterie._cluster.client.keyvalue_async import KeyValue
 from coterie._cluster.client.tasks import adapt_core
 from coterie._cluster.connect.following_cores import _FollowingCore
 from coterie._cluster.connect.hosted_sync import _HostedCore
+from coterie._cluster.recipes.queues.enqueue_listeners import note_enqueued
 from coterie._cluster.recipes.queues.producers_async import Producer, check_usable
-from coterie._cluster.recipes.queues.tested import note_enqueued
 from coterie.exceptions import StoppedError
 from coterie.tasks import _requests_async as requests
 from coterie.tasks._enqueuing_async import Enqueuer

@@ -22,7 +22,7 @@ from coterie._base.system.trees import Pipe, waiter_for
 from coterie.exceptions import StoppedError
 from coterie.tasks._plans import Plan
 from coterie.tasks._running import Outcome, Stage, flush_streams
-from coterie.tasks._store import Attempt, Call
+from coterie.tasks._store import Attempt, JobCall
 
 _log = logging.getLogger("coterie.tasks")
 
@@ -123,11 +123,11 @@ class WorkerConnection:
         flush_streams()
         self.send_progress(progress)
 
-    def limit_of(self, call: Call) -> float | None:
+    def limit_of(self, call: JobCall) -> float | None:
         """Return the time limit of a job."""
         return call.task.time_limit or self.plan.time_limit
 
-    def start_of(self, job: str, call: Call, stage: Stage) -> Start:
+    def start_of(self, job: str, call: JobCall, stage: Stage) -> Start:
         """Return the message about the start of a job."""
         return Start(job, call.task.name, call.tries, self.limit_of(call), stage)
 

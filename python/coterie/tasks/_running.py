@@ -24,7 +24,7 @@ from coterie.exceptions import TaskError, WorkerDiedError
 from coterie.tasks._current import Run, RunningJob, current, current_job  # noqa: F401 - pickles of 0.10.0 name it here
 from coterie.tasks._exceptions import ExceptionRecord, record_exception
 from coterie.tasks._states import ERROR
-from coterie.tasks._store import Attempt, Call, Hook, JobStore, UnknownTaskError, is_generator
+from coterie.tasks._store import Attempt, Hook, JobCall, JobStore, UnknownTaskError, is_generator
 from coterie.tasks._values import JobReference, decode_result, decoded, encode_result, is_in_queue
 
 # The characters of a traceback that are kept. Its end says the most.
@@ -42,7 +42,7 @@ SHARED_LIMIT_STEPS = 10
 #: How a try ends if it is cut short: before the function starts, while it runs, and after it has returned.
 Stage = Literal["not started", "failed", "given up"]
 #: Told of each stage that a call reaches.
-Reporter = Callable[[Call, Stage], object]
+Reporter = Callable[[JobCall, Stage], object]
 
 
 class Postpone(Exception):  # noqa: N818 - it is not an error
@@ -231,7 +231,7 @@ class Scope(contextlib.ExitStack):
         """Call a function in this scope's context."""
         return self._context.run(function)
 
-    def call_task(self, call: Call) -> Any:
+    def call_task(self, call: JobCall) -> Any:
         """Call the function of a job."""
         return self.call(functools.partial(call.task.function, *call.args, **call.kwargs))
 
@@ -332,8 +332,8 @@ def run(store: JobStore, attempt: Attempt, scope: Scope, report: Reporter) -> Ou
 
 
 def prepare_call(
-    store: JobStore, attempt: Attempt, call_plain: Callable[[Callable[[], Call]], Call]
-) -> Call | Outcome:
+    store: JobStore, attempt: Attempt, call_plain: Callable[[Callable[[], JobCall]], JobCall]
+) -> JobCall | Outcome:
     """Find the task of a job, which may import it. Return the outcome of a try that cannot start."""
     try:
         job = decoded(attempt.value, functools.partial(_argument, attempt))
@@ -356,12 +356,12 @@ def _argument(attempt: Attempt, job: str) -> object:
     return TaskError(value[len(ERROR) :].decode()) if value.startswith(ERROR) else decode_result(value)
 
 
-def _new_run(store: JobStore, attempt: Attempt, call: Call, *, is_drained: bool) -> Run:
+def _new_run(store: JobStore, attempt: Attempt, call: JobCall, *, is_drained: bool) -> Run:
     job = RunningJob(store.public_id(attempt.job), call.task.name, attempt.number, call.tries)
     return Run(store, attempt.job, job, attempt.value, is_drained=is_drained)
 
 
-def run_call(store: JobStore, attempt: Attempt, call: Call, scope: Scope, report: Reporter) -> Outcome:
+def run_call(store: JobStore, attempt: Attempt, call: JobCall, scope: Scope, report: Reporter) -> Outcome:
     """Call a task inside its hooks, from a thread that runs no event loop."""
     process = os.getpid()
     stage: Stage = "not started"
@@ -391,7 +391,7 @@ def run_call(store: JobStore, attempt: Attempt, call: Call, scope: Scope, report
     return _outcome_of_result(run, call)
 
 
-async def run_call_in_loop(store: JobStore, attempt: Attempt, call: Call, limit: float | None) -> Outcome:
+async def run_call_in_loop(store: JobStore, attempt: Attempt, call: JobCall, limit: float | None) -> Outcome:
     """Do as `run_call` does, in an asyncio task of its own. The task and its hooks must be asynchronous."""
     stage: Stage = "not started"
     current.set(run := _new_run(store, attempt, call, is_drained=False))
@@ -434,7 +434,7 @@ def _outcome_of_error(run: Run, stage: Stage, error: BaseException) -> Outcome:
     return outcome_of("given up" if is_final(error) else stage, error)._replace(progress=run.progress)
 
 
-def _outcome_of_result(run: Run, call: Call) -> Outcome:
+def _outcome_of_result(run: Run, call: JobCall) -> Outcome:
     if run.violation is not None:
         return outcome_of("given up", run.violation)
     if isinstance(job := call.value, JobReference) and is_in_queue(job, run.store):
@@ -453,7 +453,7 @@ def _outcome_of_result(run: Run, call: Call) -> Outcome:
         return Outcome("done", described(error), progress=run.progress)
 
 
-def encoded_result(call: Call) -> bytes:
+def encoded_result(call: JobCall) -> bytes:
     """Return what a call has returned, or raise the reason why it cannot be stored."""
     if len(result := encode_result(call.value)) > REQUEST_MAX:
         raise ValueError(f"the result has {len(result):,} bytes, and the limit is 1.5 MB")

@@ -30,7 +30,7 @@ from coterie.tasks._running import (
     within_limit,
 )
 from coterie.tasks._stacks import Place, StackServer
-from coterie.tasks._store import Attempt, Call, JobStore
+from coterie.tasks._store import Attempt, JobCall, JobStore
 
 # Seconds between two checks whether the threads of a canceled job have ended.
 _THREAD_INTERVAL = 0.05
@@ -95,7 +95,7 @@ class SharedChild:
             task.cancel()
 
     def _start(self, store: JobStore, attempts: list[Attempt], context: contextvars.Context) -> None:
-        calls: list[tuple[Attempt, Call]] = []
+        calls: list[tuple[Attempt, JobCall]] = []
         for attempt in attempts:
             if isinstance(call := prepare_call(store, attempt, context.run), Outcome):
                 self._outbox.put(End(attempt.job, call))
@@ -128,7 +128,7 @@ class SharedChild:
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
-    async def _run_in_loop(self, store: JobStore, attempt: Attempt, call: Call) -> None:
+    async def _run_in_loop(self, store: JobStore, attempt: Attempt, call: JobCall) -> None:
         coroutine = run_call_in_loop(store, attempt, call, self._worker.limit_of(call))
         self._stacks.places[attempt.job] = Place(threading.get_ident(), lambda: coroutine)
         self._awaiting[attempt.job] = asyncio.current_task()
@@ -136,7 +136,7 @@ class SharedChild:
         self._end(attempt.job, await coroutine, deadline)
 
     def _run_in_thread(
-        self, store: JobStore, attempt: Attempt, call: Call, context: contextvars.Context
+        self, store: JobStore, attempt: Attempt, call: JobCall, context: contextvars.Context
     ) -> None:
         note_task = functools.partial(self._awaiting.__setitem__, attempt.job)
         scope = _ThreadScope(self._run_coroutine, context, self._worker.limit_of(call), note_task)
@@ -150,7 +150,7 @@ class SharedChild:
     def _run_coroutine(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
 
-    def _deadline_of(self, call: Call) -> float:
+    def _deadline_of(self, call: JobCall) -> float:
         return time.monotonic() + (self._worker.limit_of(call) or inf)
 
     def _end(self, job: str, outcome: Outcome, deadline: float) -> None:
@@ -248,7 +248,7 @@ class _ThreadScope(Scope):
         self._limit = limit
         self._note_task = note_task
 
-    def call_task(self, call: Call) -> Any:
+    def call_task(self, call: JobCall) -> Any:
         value = self.call_plain(functools.partial(call.task.function, *call.args, **call.kwargs))
         if inspect.iscoroutine(value):
             return self.wait(self._await(value))
@@ -262,7 +262,7 @@ class _ThreadScope(Scope):
             self._note_task(None)
 
 
-def _needs_no_thread(store: JobStore, call: Call) -> bool:
+def _needs_no_thread(store: JobStore, call: JobCall) -> bool:
     """Return whether the task and all its hooks are asynchronous. A plain hook might block the event loop."""
     hooks = map(inspect.unwrap, (*store.job_hooks, *call.hooks))
     are_asynchronous = all(inspect.isasyncgenfunction(it) or inspect.iscoroutinefunction(it) for it in hooks)

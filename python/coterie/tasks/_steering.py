@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING
 from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.client.cores import Step
 from coterie._cluster.recipes.queues.backlog import StoredItem, rules_of, unchanged, with_rules
+from coterie._cluster.recipes.queues.enqueue_listeners import note_enqueued
 from coterie._cluster.recipes.queues.queues_sync import consumer_of
 from coterie._cluster.recipes.queues.scheduling import Links
 from coterie._cluster.recipes.queues.survey import QueueSurvey
-from coterie._cluster.recipes.queues.tested import note_enqueued
 from coterie.exceptions import QuotaError
 from coterie.tasks._records import encode_record
 from coterie.tasks._states import CANCELED

@@ -46,10 +46,10 @@ from coterie._cluster.connect.following import (
 from coterie._cluster.recipes.caches.budgets import DEFAULT_RESERVE, Budget, size_of
 from coterie._cluster.recipes.followers_sync import delete_each
 from coterie._cluster.recipes.queues.backlog import Layout, StoredItem, line_of, unchanged
+from coterie._cluster.recipes.queues.enqueue_listeners import note_enqueued
 from coterie._cluster.recipes.queues.producers_sync import Producer
 from coterie._cluster.recipes.queues.queues_sync import WorkQueue, producer_of
 from coterie._cluster.recipes.queues.scheduling import Profile, RateRule
-from coterie._cluster.recipes.queues.tested import note_enqueued
 from coterie._cluster.recipes.queues.workers import open_with_profile
 from coterie._cluster.recipes.rates import Rate
 from coterie.exceptions import ConfigError, CoterieError, QuotaError, StoppedError
@@ -164,7 +164,7 @@ class TaskSpec:
             self._accepted = shape
 
 
-class Call:
+class JobCall:
     """A job that is ready to run in this process."""
 
     def __init__(self, task: TaskSpec, tries: int, args: list[object], kwargs: dict[str, object]) -> None:
@@ -341,7 +341,7 @@ class JobStore:
         """Return the `Job` for an id."""
         return JobStore.job_type(self, id)
 
-    def prepare(self, attempt: Attempt, job: dict[str, Any]) -> Call:
+    def prepare(self, attempt: Attempt, job: dict[str, Any]) -> JobCall:
         """Return the call for a decoded queue item, or raise `UnknownTaskError`."""
         if job["task"] not in self.tasks:
             raise UnknownTaskError(f"no registered task is named {job['task']!r}")
@@ -351,7 +351,7 @@ class JobStore:
             if task.is_handler and "failure" in job
             else job["args"]
         )
-        return Call(task, self.tries, args, job["kwargs"])
+        return JobCall(task, self.tries, args, job["kwargs"])
 
     def report_failure(self, attempt: Attempt, tries: list[dict[str, Any]], error: BaseException) -> None:
         """In the worker, tell a framework that a job has failed for good, where the job's process could not."""

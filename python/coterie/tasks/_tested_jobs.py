@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 
 from coterie._cluster.recipes.queues.backlog import Layout
-from coterie._cluster.recipes.queues.tested import enqueue_listeners
+from coterie._cluster.recipes.queues.enqueue_listeners import enqueue_listeners
 from coterie.tasks import _framework as framework
 
 #: For the prefix of each queue, the names of the items that this process has enqueued in tests, oldest first.

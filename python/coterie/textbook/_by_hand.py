@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from coterie.sim import Player
 from coterie.sim._player.attributes import shown
-from coterie.sim._player.recording import Event, Message, State
+from coterie.sim._player.recording import Message, PlayerEvent, State
 from coterie.sim._player.texts import digest_of, text_of
 from coterie.textbook._narrators import all_needed
 
@@ -48,7 +48,7 @@ def gossip_player(
     values = dict.fromkeys(names, digest_of("0"))
     colors = {digest_of("0"): 0}
     initial = State(facts={"value": "0"}, digests={"value": digest_of("0")})
-    events = [Event(0.0, "The run begins.", None, "key", dict.fromkeys(names, initial))]
+    events = [PlayerEvent(0.0, "The run begins.", None, "key", dict.fromkeys(names, initial))]
     merged = sorted((exchange, name) for name, own in zip(names, exchanges, strict=True) for exchange in own)
     for (_, peer, value, result, stored_digest), name in merged:
         digest = stored_digest or digest_of(result)  # the pickles of earlier releases have none
@@ -56,7 +56,7 @@ def gossip_player(
         values[name] = digest
         color = colors.setdefault(digest, len(colors))
         state = State(facts={"value": result}, color=color, digests={"value": digest})
-        event = Event(
+        event = PlayerEvent(
             len(events) / 1000, f"{name} writes {value}.", name, "key" if is_new else "normal", {name: state}
         )
         if peer is not None:
@@ -73,7 +73,7 @@ def commit_player(exchanges: Sequence[Exchange]) -> Player:
     peers = dict.fromkeys(exchange.peer for exchange in exchanges)
     names = {peer: f"p{number}" for number, peer in enumerate(peers, 1)}
     states = {"c": State("coordinator"), **dict.fromkeys(names.values(), State("participant"))}
-    events = [Event(0.0, "The run begins.", None, "key", states)]
+    events = [PlayerEvent(0.0, "The run begins.", None, "key", states)]
     for word, phase in itertools.groupby(exchanges, key=lambda exchange: exchange.message.strip("'")):
         round_trips = [
             (Message("c", names[exchange.peer], word), exchange.result.strip("'")) for exchange in phase
@@ -87,7 +87,9 @@ def commit_player(exchanges: Sequence[Exchange]) -> Player:
         sends = [message for message, _ in round_trips]
         state = State("coordinator", {"sent": word}, color=color)
         events.append(
-            Event(len(events) / 1000, f"c sends {word} to the participants.", "c", "key", {"c": state}, sends)
+            PlayerEvent(
+                len(events) / 1000, f"c sends {word} to the participants.", "c", "key", {"c": state}, sends
+            )
         )
         replies = []
         for message, answer in round_trips:
@@ -95,11 +97,13 @@ def commit_player(exchanges: Sequence[Exchange]) -> Player:
             reply = [] if answer == "None" else [Message(name, "c", answer)]
             state = State("participant", {"replied": answer} if reply else {"told": word}, color=color)
             sentence = f"{name} receives {word}{f' and replies {answer}' if reply else ''}."
-            events.append(Event(len(events) / 1000, sentence, name, "normal", {name: state}, reply, message))
+            events.append(
+                PlayerEvent(len(events) / 1000, sentence, name, "normal", {name: state}, reply, message)
+            )
             replies += reply
         for count, message in enumerate(replies, 1):
             sentence = f"c receives {message.label} from {message.sender}."
-            events.append(Event(len(events) / 1000, sentence, "c", arrives=message))
+            events.append(PlayerEvent(len(events) / 1000, sentence, "c", arrives=message))
             if word == "prepare":
                 events[-1].explanation = _count_of_votes(replies[:count], len(names))
     return Player(states, events)

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from coterie.sim import Player, Row, Trace
-from coterie.sim._player.recording import Event, State
+from coterie.sim._player.recording import PlayerEvent, State
 from coterie.sim._values import Value
 
 # The player's words for the kinds of messages that a trace names otherwise.
@@ -59,7 +59,7 @@ class Experiment(Player):
         protocol: str,
         seed: int,
         trace: Trace,
-        events: Sequence[Event],
+        events: Sequence[PlayerEvent],
         agreed: Sequence[str],
         requests: Iterable[float],
     ) -> None:

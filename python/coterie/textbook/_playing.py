@@ -22,7 +22,7 @@ from coterie.sim._player.members import WorldNarrator
 from coterie.sim._player.narrator import Narrator
 from coterie.sim._player.player import MEMBERS_MAX
 from coterie.sim._player.reading import events_of
-from coterie.sim._player.recording import Event
+from coterie.sim._player.recording import PlayerEvent
 from coterie.sim._shrink import source
 from coterie.textbook import _narrators
 from coterie.textbook._experiments import Experiment, tabulate
@@ -178,7 +178,7 @@ def play(
     check_int("nodes", count, 2, MEMBERS_MAX)
     chosen_actions = definition.actions if actions is None else actions
     calls = sorted((_call(action, protocol, count) for action in chosen_actions), key=lambda call: call[0])
-    plan = _live.Plan(Faults(faults), tuple(calls), in_seconds(seconds))
+    plan = _live.LivePlan(Faults(faults), tuple(calls), in_seconds(seconds))
     run = functools.partial(_run, protocol, count, seed_of(seed))
     if not live:
         return run(plan)[0]
@@ -186,7 +186,7 @@ def play(
     return _live.widget(_live.Session(plan, run, lambda _, text: text), 0.0, definition.verbs, example)
 
 
-def _call(action: _Action, protocol: str, nodes: int) -> _live.Call:
+def _call(action: _Action, protocol: str, nodes: int) -> _live.TimedCall:
     """Check an action, and return it as a call."""
     verbs = ["crash", "restart", *_PROTOCOLS[protocol].verbs]
     match action:
@@ -204,7 +204,7 @@ def _call(action: _Action, protocol: str, nodes: int) -> _live.Call:
     )
 
 
-def _run(protocol: str, nodes: int, seed: int, plan: _live.Plan) -> tuple[Experiment, str]:
+def _run(protocol: str, nodes: int, seed: int, plan: _live.LivePlan) -> tuple[Experiment, str]:
     """Simulate a plan. Return its player, and code that replays it."""
     if not (isinstance(plan.seconds, int | float) and 0 < plan.seconds <= _SECONDS_MAX):
         raise ConfigError(f"seconds is {plan.seconds!r}; it must be above 0 and at most {_SECONDS_MAX}")
@@ -241,7 +241,7 @@ def _run(protocol: str, nodes: int, seed: int, plan: _live.Plan) -> tuple[Experi
 
 
 def _raft_trace(
-    nodes: int, seed: int, plan: _live.Plan, script: Iterable[tuple[float, str, int, str]]
+    nodes: int, seed: int, plan: _live.LivePlan, script: Iterable[tuple[float, str, int, str]]
 ) -> Trace:
     """Run Raft on the network and the disks that the other protocols get."""
     world = World(
@@ -323,7 +323,7 @@ def replay(group: object, narrator: Narrator) -> Player:
     return Player(narrator.names.values(), events)
 
 
-def _mark_liars(events: list[Event], lies: Iterable[tuple[float, str]]) -> None:
+def _mark_liars(events: list[PlayerEvent], lies: Iterable[tuple[float, str]]) -> None:
     """Show members as liars from these times on. The trace has a crash and a restart at such a time."""
     for at, name in lies:
         later = [event for event in events if event.at >= round(at, 9) and name in event.states]

@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 
 from coterie.array import Array
-from coterie.array._distributed.plan import Plan
+from coterie.array._distributed.plan import TaskPlan
 
 
 @pytest.fixture(autouse=True)
@@ -17,4 +17,4 @@ def plans_pickle_no_array(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(_: object) -> None:
         raise AssertionError("a block function holds a lazy array")
 
-    monkeypatch.setattr(Plan, "finish", mock.patch.object(Array, "__reduce__", refuse)(Plan.finish))
+    monkeypatch.setattr(TaskPlan, "finish", mock.patch.object(Array, "__reduce__", refuse)(TaskPlan.finish))

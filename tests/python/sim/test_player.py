@@ -16,7 +16,7 @@ import coterie
 from coterie import raft, sim
 from coterie.raft import requests
 from coterie.sim._player import live
-from coterie.sim._player.recording import Event, Message, State
+from coterie.sim._player.recording import Message, PlayerEvent, State
 
 ROOT = Path(__file__).parents[3]
 
@@ -216,12 +216,12 @@ def test_a_live_player_names_the_extra_that_it_needs(monkeypatch: pytest.MonkeyP
 @pytest.mark.slow
 @pytest.mark.parametrize("importance", ["routine", "normal"])
 def test_a_long_run_is_cut_with_a_message(importance: str) -> None:
-    events = [Event(0.0, "First.", importance="key")]
+    events = [PlayerEvent(0.0, "First.", importance="key")]
     for number in range(1, 100_000):
         noise = f"{hash((number, 1)):x}" * 9
         message = Message("a", "b", "m", noise)
-        events.append(Event(number, noise, "b", importance, {"b": State(noise)}, arrives=message))
-    player = sim.Player("ab", [*events, Event(1e6, "Last.", importance="key")])
+        events.append(PlayerEvent(number, noise, "b", importance, {"b": State(noise)}, arrives=message))
+    player = sim.Player("ab", [*events, PlayerEvent(1e6, "Last.", importance="key")])
     assert len(player.html) < 150_000
     assert "This run has 100,001 events" in recording_of(player)["note"]
     assert sentences(player)[-1] == "Last."
@@ -231,7 +231,7 @@ def test_a_long_run_is_cut_with_a_message(importance: str) -> None:
 def test_the_code_of_a_live_player_replays_its_clicks() -> None:
     world = sim.World(raft.Node, members=3, seed=7, membership=raft.Membership.of([1, 2, 3]))
     world.run(0.01)
-    session = live.Session(live.Plan(world.faults, (), 0.1), world._play_again, world._typed_request)
+    session = live.Session(live.LivePlan(world.faults, (), 0.1), world._play_again, world._typed_request)
     session.click({"verb": "request", "member": 2, "value": "a'; b", "at": 0.02})
     append = next(it for it in recording_of(session.player)["messages"] if "; b" in it["text"])
     session.click({"verb": "drop", "member": append["from"], "other": append["to"], "at": append["sent"]})

@@ -141,7 +141,7 @@ def test_changes_and_differences_are_found_in_whole_values() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("protocol", _playing._PROTOCOLS)
 def test_the_first_click_crashes_a_member_until_its_restart(protocol: str) -> None:
-    plan = live.Plan(sim.Faults(), (), 0.1)
+    plan = live.LivePlan(sim.Faults(), (), 0.1)
     session = live.Session(plan, lambda plan: _playing._run(protocol, 4, 0, plan), lambda _, text: text)
     session.click({"verb": "crash", "member": 1, "at": 0.0})
     assert [state.status for state in states(session.player).values()] == ["up", "down", "up", "up"]

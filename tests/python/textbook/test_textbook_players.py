@@ -130,7 +130,7 @@ def test_each_protocol_plays_under_all_faults(protocol: str, seed: int) -> None:
     ("protocol", "verb"), [("commit", "request"), ("primary-backup", "promote"), ("gossip", "request")]
 )
 def test_the_code_of_a_live_player_replays_its_clicks(protocol: str, verb: str) -> None:
-    plan = live.Plan(sim.Faults(), (), 0.5)
+    plan = live.LivePlan(sim.Faults(), (), 0.5)
     session = live.Session(plan, lambda plan: _playing._run(protocol, 3, 1, plan), lambda _, text: text)
     session.click({"verb": verb, "member": 0, "value": "v", "at": 0.1})
     session.click({"verb": "cut", "member": 0, "other": 1, "at": 0.1015})

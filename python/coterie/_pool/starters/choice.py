@@ -17,7 +17,7 @@ from coterie._pool.options import PoolOptions
 from coterie._pool.relay import Relay
 from coterie._pool.starters import CHECKED_FORK, FRESH, Starter
 from coterie._pool.starters.templates import ForkedTemplate, ReserveTemplate
-from coterie._pool.template import Plan
+from coterie._pool.template import TemplateInput
 from coterie._pool.worker import WorkerSetup
 
 _start_method = stdlib.StartMethod()
@@ -53,7 +53,7 @@ def choose_starter(
         return _start_by_context(options, setup, relay, chosen, kind)
     context: Any = options.context or multiprocessing.get_context("fork")
     name = options.name or context.Process.__name__.replace("Process", kind)
-    plan = Plan(setup, context.Process, f"{name}-{{}}")
+    plan = TemplateInput(setup, context.Process, f"{name}-{{}}")
     is_surprising = chosen != "fork" and _replaces_interpreters(options)
     servers = forks.open_connections(relay.descriptors()) if is_surprising else []
     if is_reserve:
@@ -126,7 +126,7 @@ def _replaces_interpreters(options: PoolOptions) -> bool:
     return sys.version_info >= (3, 14) or not options.peer.inherits_state
 
 
-def _checked_template(plan: Plan, servers: list[str]) -> Starter:
+def _checked_template(plan: TemplateInput, servers: list[str]) -> Starter:
     """Fork a template, or raise `forks.UnsafeForkError`."""
     while (obstacle := forks.obstacle()) is None:
         forks.warn_of_connections(servers)
@@ -140,7 +140,7 @@ def _checked_template(plan: Plan, servers: list[str]) -> Starter:
     raise forks.UnsafeForkError(obstacle)
 
 
-def _fresh_template(plan: Plan, options: PoolOptions, servers: list[str], reason: str) -> Starter:
+def _fresh_template(plan: TemplateInput, options: PoolOptions, servers: list[str], reason: str) -> Starter:
     """Start a template in a new interpreter, unless the initializer's arguments can only be inherited."""
     from coterie._pool.starters.interpreters import FreshTemplate, Interpreter  # seldom needed
 

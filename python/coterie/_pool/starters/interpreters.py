@@ -31,7 +31,7 @@ from coterie._pool.relay import Relay
 from coterie._pool.starters import FRESH, Starter, unguarded
 from coterie._pool.starters.spawned import Candidate, receive
 from coterie._pool.starters.templates import Template
-from coterie._pool.template import Plan
+from coterie._pool.template import TemplateInput
 from coterie._pool.worker import WorkerSetup
 from coterie._serialization import imported
 from coterie._serialization.imported import Definitions, ImportedNamespace, Origin
@@ -200,7 +200,7 @@ class FreshTemplate(Template):
 
     way = FRESH
 
-    def __init__(self, plan: Plan, interpreter: Interpreter) -> None:
+    def __init__(self, plan: TemplateInput, interpreter: Interpreter) -> None:
         unguarded.refuse_during_import()
         plan.setup.relay.replaces_fork = True
         self._interpreter = interpreter

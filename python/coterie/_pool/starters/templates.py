@@ -20,7 +20,7 @@ from coterie._coterie import pool_await_end
 from coterie._pool import forks, template
 from coterie._pool.relay import READY
 from coterie._pool.starters import CHECKED_FORK, Starter
-from coterie._pool.template import CALL, LEAVE, REAP, REPLY, REQUEST, START, UNKNOWN, Plan
+from coterie._pool.template import CALL, LEAVE, REAP, REPLY, REQUEST, START, UNKNOWN, TemplateInput
 from coterie._serialization.namespaces import InheritedNamespace
 
 # A child sends this instead of `READY` if it was forked while another thread was importing a module. That
@@ -77,7 +77,7 @@ class Template(Starter):
     Requests and replies carry no identifier, so only the thread that holds the lock may use the channel.
     """
 
-    def __init__(self, plan: Plan, *, starts_early: bool = True) -> None:
+    def __init__(self, plan: TemplateInput, *, starts_early: bool = True) -> None:
         super().__init__()
         self._plan = plan
         self.starts_early = starts_early
@@ -237,7 +237,7 @@ class ForkedTemplate(Template):
     killed, and `forks.StuckError` or `forks.ImportStartedError` is raised.
     """
 
-    def __init__(self, plan: Plan, *, is_checked: bool = False, starts_early: bool = True) -> None:
+    def __init__(self, plan: TemplateInput, *, is_checked: bool = False, starts_early: bool = True) -> None:
         self.main = InheritedNamespace(plan.setup.initializer)
         self.way = CHECKED_FORK if is_checked else "fork"
         relay = plan.setup.relay
@@ -331,7 +331,7 @@ def _fork_between_imports() -> int:
 class ReserveTemplate(ForkedTemplate):
     """A template that starts no workers yet. It is used if forking has become unsafe by the time they are needed."""
 
-    def __init__(self, plan: Plan, servers: list[str]) -> None:
+    def __init__(self, plan: TemplateInput, servers: list[str]) -> None:
         super().__init__(plan, starts_early=False)
         self.way = CHECKED_FORK
         # The servers to which the template has inherited connections.

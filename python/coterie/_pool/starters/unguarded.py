@@ -82,11 +82,13 @@ class _MarkingName(str):
 
     def __reduce__(self) -> tuple[object, ...]:
         # Name only the standard library, because the child has not yet received `sys.path`.
-        mark = _Call(setattr, _Call(multiprocessing.process.current_process), _MARK, True)
+        mark = _UnpickledAsCall(
+            setattr, _UnpickledAsCall(multiprocessing.process.current_process), _MARK, True
+        )
         return operator.getitem, ([str(self), mark], 0)
 
 
-class _Call:
+class _UnpickledAsCall:
     """Is unpickled as the result of a call."""
 
     def __init__(self, function: Callable[..., object], *arguments: object) -> None:

@@ -57,7 +57,7 @@ class _Piece(NamedTuple):
     selection: Selection
 
 
-class Plan:
+class TaskPlan:
     """The tasks that compute parts of expressions. Request all tasks with `task`, and then call `finish`."""
 
     def __init__(self, expressions: Steps) -> None:

@@ -35,7 +35,7 @@ from coterie.array._core.expressions import (
 )
 from coterie.array._core.types import Chunks, DType, NDArray
 from coterie.array._distributed import indices as ix, programs, steps
-from coterie.array._distributed.plan import Plan, UnpicklableError
+from coterie.array._distributed.plan import TaskPlan, UnpicklableError
 from coterie.array._distributed.steps import Step, Steps, Workers
 from coterie.array._sources.portable import Portable
 
@@ -190,7 +190,7 @@ def chunk_tasks(
     if any(one.is_nested or (one.stays_here and not may_write) for one in functions_in(recorded)):
         return None
     expressions = Steps(recorded, results, _ANY_WORKERS)
-    plan = Plan(expressions)
+    plan = TaskPlan(expressions)
     made = dict[Hashable, Task]()
     for (name, chunks, dtype), step in zip(arrays, expressions.results, strict=True):
         finish = functools.partial(_as_chunk, dtype)
@@ -211,7 +211,7 @@ def _as_chunk(dtype: DType, arrays: list[NDArray]) -> NDArray:
 def row_tasks(nodes: Sequence[ArrayNode], engine: Engine, ranges: Sequence[range]) -> list[Task]:
     """Return a task for each range of rows. The task's value is a list with those rows of each expression."""
     expressions = Steps(*_recorded(nodes, engine), Workers.of(engine))
-    plan = Plan(expressions)
+    plan = TaskPlan(expressions)
     made = list[Task]()
     for rows in ranges:
         parts = [(step, (rows, *ix.everything(step.shape[1:]))) for step in expressions.results]
@@ -230,7 +230,7 @@ def each_block(
 ) -> list[tuple[Block, NDArray]]:
     """Call a function for each block on the workers, and return its results, whose sizes are not known in advance."""
     expressions = Steps(*_recorded([node for node, _ in inputs], engine), Workers.of(engine))
-    plan = Plan(expressions)
+    plan = TaskPlan(expressions)
     made = dict[Block, Task]()
     for block in product(*map(range, counts)):
         along = functools.partial(_read_by, block)
@@ -301,7 +301,7 @@ def _planned(expressions: Steps, limit: float) -> list[tuple[Step, list[Task]]]:
 
     Return an empty list if any task would receive or return more than `limit` bytes.
     """
-    plan = Plan(expressions)
+    plan = TaskPlan(expressions)
     made = [
         (step, [plan.task(step.name, [(step, box)]) for box in steps.boxes(step.grid) if step.size])
         for step in expressions.results

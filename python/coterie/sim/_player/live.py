@@ -19,16 +19,16 @@ from coterie.sim._player.player import Player, data_of, script
 AHEAD = 2.0
 
 #: The time, the name of a method such as "crash", and its arguments.
-Call = tuple[float, str, tuple[object, ...]]
+TimedCall = tuple[float, str, tuple[object, ...]]
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class LivePlan:
     """What happens to the members in a run."""
 
     faults: Faults
     #: In the order of their times.
-    calls: tuple[Call, ...]
+    calls: tuple[TimedCall, ...]
     seconds: float
 
 
@@ -40,7 +40,10 @@ class Session:
     """
 
     def __init__(
-        self, plan: Plan, run: Callable[[Plan], tuple[Player, str]], request: Callable[[int, str], object]
+        self,
+        plan: LivePlan,
+        run: Callable[[LivePlan], tuple[Player, str]],
+        request: Callable[[int, str], object],
     ) -> None:
         self._plans = [plan]
         self._run = run
@@ -56,7 +59,7 @@ class Session:
         self.player, self.code = self._run(plans[-1])
         self._plans = plans
 
-    def _changed(self, plan: Plan, action: Mapping[str, Any]) -> Plan:
+    def _changed(self, plan: LivePlan, action: Mapping[str, Any]) -> LivePlan:
         verb = action["verb"]
         if verb == "longer":
             return replace(plan, seconds=round(plan.seconds + AHEAD, 6))

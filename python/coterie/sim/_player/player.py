@@ -12,7 +12,7 @@ from os import PathLike
 from pathlib import Path
 
 from coterie.exceptions import ConfigError
-from coterie.sim._player.recording import Event, encode
+from coterie.sim._player.recording import PlayerEvent, encode
 from coterie.sim._values import short
 
 #: The greatest number of members that fit into the picture.
@@ -59,7 +59,7 @@ class Player:
     1.000000 s  The recording ends.
     """
 
-    def __init__(self, members: Iterable[str], events: Iterable[Event], *, start: float = 0.0) -> None:
+    def __init__(self, members: Iterable[str], events: Iterable[PlayerEvent], *, start: float = 0.0) -> None:
         self._members = list(members)
         if not 1 <= len(self._members) <= MEMBERS_MAX:
             raise ConfigError(f"a player shows 1 to {MEMBERS_MAX} members, not {len(self._members)}")

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from coterie.sim._fault_labels import cuts_of, is_of_links, label_of, nodes_of, sides_of
 from coterie.sim._player.countdowns import Countdowns
 from coterie.sim._player.narrator import Narrator, joined
-from coterie.sim._player.recording import Event, Message, State
+from coterie.sim._player.recording import Message, PlayerEvent, State
 from coterie.sim._rows import Row
 from coterie.sim._timeline import Entry, Flight
 from coterie.sim._trace import Trace, timeline_of
@@ -27,7 +27,7 @@ _CLAUSES_MAX = 6
 _OWN_REQUESTS = 1 << 63
 
 
-def events_of(trace: Trace, narrator: Narrator, end: float) -> list[Event]:
+def events_of(trace: Trace, narrator: Narrator, end: float) -> list[PlayerEvent]:
     """Return the events of a trace up to the time `end`."""
     reader = _Reader(narrator)
     for entry in timeline_of(trace).entries():
@@ -40,9 +40,9 @@ def events_of(trace: Trace, narrator: Narrator, end: float) -> list[Event]:
         _, at, node, text = violation
         return [
             *reader.events,
-            Event(at, f"An invariant is violated: {text}", narrator.names.get(node), "key"),
+            PlayerEvent(at, f"An invariant is violated: {text}", narrator.names.get(node), "key"),
         ]
-    return [*reader.events, Event(end, "The recording ends.", importance="key")]
+    return [*reader.events, PlayerEvent(end, "The recording ends.", importance="key")]
 
 
 class _InFlight(NamedTuple):
@@ -50,7 +50,7 @@ class _InFlight(NamedTuple):
 
     message: Message
     is_heartbeat: bool
-    event: Event
+    event: PlayerEvent
 
 
 class _ActiveFault(NamedTuple):
@@ -64,7 +64,7 @@ class _Step:
     """An input of a member, whose effects are still being read."""
 
     node: int
-    event: Event
+    event: PlayerEvent
     before: State
     #: What happens to the member; the start of the sentence after its name.
     cause: str
@@ -90,11 +90,11 @@ class _Reader:
         self._narrator = narrator
         self._names = narrator.names
         states = {self._names[node]: state for node, state in narrator.states.items()}
-        self.events = [Event(0.0, "The run begins.", importance="key", states=states)]
+        self.events = [PlayerEvent(0.0, "The run begins.", importance="key", states=states)]
         self._step: _Step | None = None
         # The last input, until a row follows that shows the end of its batch.
         self._batched: _Step | None = None
-        self._last_fault = Event(-inf, "")
+        self._last_fault = PlayerEvent(-inf, "")
         self._in_flight: dict[Flight, _InFlight] = {}
         # The time of each member's last crash.
         self._crashes: dict[int, float] = {}
@@ -150,7 +150,7 @@ class _Reader:
     def _open_step(self, node: int, entry: Entry) -> _Step:
         narrator = self._narrator
         _, row, value, flight = entry
-        step = _Step(node, Event(row.at, "", self._names[node]), narrator.states[node], "")
+        step = _Step(node, PlayerEvent(row.at, "", self._names[node]), narrator.states[node], "")
         if row.verb == "start":
             # The row has no value if the member cannot start.
             is_first = value is not None and value["life"] == 1 and step.before.status != "down"
@@ -287,7 +287,7 @@ class _Reader:
             and event.sentence.startswith(start)
             and event.sentence.endswith(end)
         ):
-            event = Event(row.at, "", importance="routine" if is_heartbeat else "normal")
+            event = PlayerEvent(row.at, "", importance="routine" if is_heartbeat else "normal")
             self.events.append(event)
         event.lost.append(message)
         event.sentence = f"{start}{_receivers(event.lost)}{end}"
@@ -298,7 +298,7 @@ class _Reader:
         name = self._names[node]
         self._narrator.update(node, status="down")
         self.events.append(
-            Event(row.at, f"{name} crashes.", name, "key", {name: self._narrator.states[node]})
+            PlayerEvent(row.at, f"{name} crashes.", name, "key", {name: self._narrator.states[node]})
         )
 
     def _read_fault(self, row: Row, fault: Value) -> None:
@@ -313,7 +313,7 @@ class _Reader:
             self._heal(nodes_of(fault, self._names))
         else:
             self._faults.append(_ActiveFault(fault, cuts_of(fault, self._names)))
-        event = Event(row.at, self._sentence(fault, ends=row.verb == "end"), importance="key")
+        event = PlayerEvent(row.at, self._sentence(fault, ends=row.verb == "end"), importance="key")
         event.faults = [self._label(active) for active, _ in self._faults]
         if fault.kind == "Drop" and row.verb == "end" and row.at - self._last_fault.at < 1e-8:
             # A live player has dropped one message. That loss has its own event.

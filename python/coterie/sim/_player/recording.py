@@ -94,7 +94,7 @@ class Message:
 
 
 @dataclass(slots=True, eq=False)
-class Event:
+class PlayerEvent:
     """One step of a player. Members are given by their names.
 
     Examples
@@ -103,8 +103,8 @@ class Event:
     >>> put = Message("worker", "store", "put")
     >>> stored = State("store", {"x": "1"})
     >>> events = [
-    ...     Event(0.0, "worker calls put.", "worker", sends=[put]),
-    ...     Event(0.1, "store sets x.", "store", "key", {"store": stored}, arrives=put),
+    ...     PlayerEvent(0.0, "worker calls put.", "worker", sends=[put]),
+    ...     PlayerEvent(0.1, "store sets x.", "store", "key", {"store": stored}, arrives=put),
     ... ]
     >>> print(Player(["worker", "store"], events))
     0.100000 s  store sets x.
@@ -136,12 +136,12 @@ class Event:
 
     def __setstate__(self, state: tuple[None, dict[str, Any]]) -> None:
         # The pickles of releases up to 0.6 have other fields.
-        defaults = Event(0.0, "")
+        defaults = PlayerEvent(0.0, "")
         for it in fields(self):
             setattr(self, it.name, state[1].get(it.name, getattr(defaults, it.name)))
 
 
-def encode(members: Sequence[str], events: Sequence[Event], start: float) -> tuple[str, int]:
+def encode(members: Sequence[str], events: Sequence[PlayerEvent], start: float) -> tuple[str, int]:
     """Return the events from `start` on as compressed JSON in Base64, and their number.
 
     A run that is too long loses its heartbeats first, and then its beginning: a failure is at the end.
@@ -161,7 +161,7 @@ def encode(members: Sequence[str], events: Sequence[Event], start: float) -> tup
         kept = others if len(others) < len(kept) else kept[len(kept) // 3 + 1 :]
 
 
-def _table(members: Sequence[str], events: Sequence[Event], kept: set[int]) -> dict[str, Any]:
+def _table(members: Sequence[str], events: Sequence[PlayerEvent], kept: set[int]) -> dict[str, Any]:
     """Return the kept events and their messages as JSON values. Each takes over the changes of those before it."""
     number = {name: index for index, name in enumerate(members)}
     rows: list[dict[str, Any]] = []
@@ -249,3 +249,6 @@ def _message(
         "arrives": arrives,
         "lost": lost,
     }
+
+
+Event = PlayerEvent  # stored pickles of players have this name

@@ -25,7 +25,7 @@ from coterie._cluster.client.threads import OPERATORS_WAIT, owner, sleep, try_sp
 from coterie._cluster.client.transactions_sync import Transaction
 from coterie._cluster.recipes.caches import results
 from coterie._cluster.recipes.caches.budgets import Budget, size_of
-from coterie._cluster.recipes.caches.results import Cache, Call, Keys, Stored, log
+from coterie._cluster.recipes.caches.results import Cache, CachedCall, Keys, Stored, log
 from coterie._cluster.recipes.objects.methods import Arguments, Keywords
 from coterie.exceptions import CoterieError, LockLostError, QuotaError, RequestError, StoppedError
 
@@ -132,7 +132,9 @@ class _Cache(Cache[BaseClient]):
 
     def call(self, function: _Function, args: Arguments, named: Keywords) -> object:
         context = self._context()
-        call = Call(*self._keys.of(args, named), self._age_max, self._keys.identify(function, self._origin))
+        call = CachedCall(
+            *self._keys.of(args, named), self._age_max, self._keys.identify(function, self._origin)
+        )
         if (computation := (call.base, owner())) in self._computing:
             return function(*args, **named)  # a recursive call would wait for its own lock
 
@@ -164,7 +166,7 @@ class _Cache(Cache[BaseClient]):
                 return call.result
         return self._unshared(call, compute)
 
-    def _unshared(self, call: Call, compute: _Compute) -> object:
+    def _unshared(self, call: CachedCall, compute: _Compute) -> object:
         local = self._local
         if call.read(local.get(call.base)) >= self._ttl:
             compute()
@@ -183,7 +185,7 @@ class _Cache(Cache[BaseClient]):
         return context
 
     def _share(
-        self, context: Context, call: Call, compute: _Compute, args: Arguments, named: Keywords
+        self, context: Context, call: CachedCall, compute: _Compute, args: Arguments, named: Keywords
     ) -> None:
         """Read the stored result, or compute and store it if this call gets the lock."""
         while (age := call.read(_stored(context, call))) >= self._ttl:
@@ -216,7 +218,7 @@ class _Cache(Cache[BaseClient]):
             if has_old or call.is_computed:
                 return
 
-    def _renew(self, context: Context, call: Call, compute: _Compute) -> None:
+    def _renew(self, context: Context, call: CachedCall, compute: _Compute) -> None:
         marker = results.stamp() + call.label()
         revision = _mark(context, call, marker)
         is_stored = False
@@ -303,12 +305,12 @@ class _Cache(Cache[BaseClient]):
             self._local = {}
 
 
-def _stored(context: Context, call: Call) -> bytes | None:
+def _stored(context: Context, call: CachedCall) -> bytes | None:
     call.choose_key(stored := context.kv.get(call.base))
     return stored if call.key == call.base else context.kv.get(call.key)
 
 
-def _lock(context: Context, call: Call) -> RecipeLock:
+def _lock(context: Context, call: CachedCall) -> RecipeLock:
     # Use a separate prefix: on etcd, a lock's keys begin with its name, and would be mistaken for results.
     return context.lock(f"coterie/lock/{call.own_key}")
 
@@ -318,7 +320,7 @@ def _briefly(context: Context) -> float:
     return min(context.timeout, 1.0)
 
 
-def _mark(context: Context, call: Call, marker: bytes) -> int:
+def _mark(context: Context, call: CachedCall, marker: bytes) -> int:
     """Store the marker of a computation, and return its revision."""
     if not (links := call.links_to(call.marker)):
         return context.kv.put(call.marker, marker)
@@ -326,7 +328,7 @@ def _mark(context: Context, call: Call, marker: bytes) -> int:
     return write.commit().revision
 
 
-def _unmark(context: Context, call: Call, marker: bytes) -> None:
+def _unmark(context: Context, call: CachedCall, marker: bytes) -> None:
     """Delete the marker of a computation once the calls that were waiting for the lock have seen it."""
     if (lock := _lock(context, call)).acquire(timeout=context.timeout):
         try:

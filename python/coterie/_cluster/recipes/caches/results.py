@@ -162,7 +162,7 @@ class Keys:
         return bound
 
 
-class Call:
+class CachedCall:
     """One call of a cached function, and its result once it is known.
 
     The arguments alone give the key `base`, where the first function of a name stores its result. Other functions use

@@ -15,10 +15,10 @@ from coterie._cluster.recipes.copies import Uncopied
 from coterie._cluster.recipes.followers_async import Closing
 from coterie._cluster.recipes.queues.backlog import ItemEnd, Return, StoredItem, due_after, unchanged
 from coterie._cluster.recipes.queues.consumers_async import QueueConsumer
+from coterie._cluster.recipes.queues.enqueue_listeners import note_enqueued
 from coterie._cluster.recipes.queues.items import ItemState, TakenItem
 from coterie._cluster.recipes.queues.joining_async import await_empty
 from coterie._cluster.recipes.queues.producers_async import Producer
-from coterie._cluster.recipes.queues.tested import note_enqueued
 from coterie.exceptions import CoterieError, LockLostError, OverloadedError, RequestError
 
 # The `WorkQueue` objects, keyed by the ids of their consumers. A consumer may outlive its `WorkQueue`.

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from coterie.sim import Player
-from coterie.sim._player.recording import Event, Message, State
+from coterie.sim._player.recording import Message, PlayerEvent, State
 from coterie.testing._actors.reports.report import Row, source_of
 from coterie.testing._actors.reports.store_history import StoreHistory
 from coterie.testing._actors.simulator.events import Site
@@ -24,9 +24,9 @@ def player_of(simulation: Simulation, rows: Sequence[Row], failure: BaseExceptio
     actors = list(dict.fromkeys(row.thread.partition("/")[0] for row in rows))
     history = StoreHistory(simulation)
     states = {_CLUSTER: history.state_at(0)} | dict.fromkeys(actors, State("running"))
-    events = [Event(0.0, "The test begins.", states=states), *_events(rows, history)]
+    events = [PlayerEvent(0.0, "The test begins.", states=states), *_events(rows, history)]
     store = history.state_at(simulation.last_revision or simulation.scheduler.cluster.revision)
-    last = Event(simulation.scheduler.now / SECOND, "The recording ends.", states={_CLUSTER: store})
+    last = PlayerEvent(simulation.scheduler.now / SECOND, "The recording ends.", states={_CLUSTER: store})
     if failure is not None:
         site = site_of_error(failure)
         last.sentence = (
@@ -41,7 +41,7 @@ def _place(site: Site) -> str:
     return f"{Path(site.file).name}:{site.line}"
 
 
-def _events(rows: Sequence[Row], history: StoreHistory) -> Iterator[Event]:
+def _events(rows: Sequence[Row], history: StoreHistory) -> Iterator[PlayerEvent]:
     revision = 0
     # When each actor's outage ends.
     outages: dict[str, int] = {}
@@ -54,7 +54,7 @@ def _events(rows: Sequence[Row], history: StoreHistory) -> Iterator[Event]:
         isolated = [name for name, end in outages.items() if end > row.time]
         facts = {"at": _place(row.site)} if row.site and not row.is_fault else {}
         state = State("cut off" if actor in isolated else role, facts, _STATUSES.get(role, "up"))
-        event = Event(
+        event = PlayerEvent(
             at,
             _sentence(actor, row),
             actor,
@@ -69,7 +69,7 @@ def _events(rows: Sequence[Row], history: StoreHistory) -> Iterator[Event]:
         if outcome and actor not in isolated:
             event.sends.append(request := Message(actor, _CLUSTER, "request", outcome))
             yield event
-            yield Event(at, f"For {actor}: {outcome}.", _CLUSTER, "key", store, arrives=request)
+            yield PlayerEvent(at, f"For {actor}: {outcome}.", _CLUSTER, "key", store, arrives=request)
         else:
             event.states |= store
             yield event
