@@ -36,6 +36,7 @@ from joblib.parallel import (  # type: ignore[import-untyped]
 )
 
 from coterie._base.durations import in_seconds
+from coterie._base.inspection.frames import callers
 from coterie._base.system import refuse_on_windows
 from coterie._base.warning import warn_caller
 from coterie._distributed import choice
@@ -48,7 +49,6 @@ from coterie._pool.options import LOKY, Peer
 from coterie._pool.pool import Pool, runtime_of
 from coterie._pool.results import AsyncResult
 from coterie._pool.reusable import Settings, Workers, idle
-from coterie._serialization import script
 from coterie._serialization.namespaces import WorkerNamespace
 from coterie._serialization.pickler import Pickler
 from coterie._serialization.reducing import Call, Reduced, Reducers
@@ -91,7 +91,7 @@ def register(
 
 def _include_callers() -> None:
     """Count the callers that import this module as the program, even if they are installed."""
-    for frame in script.walk_stack(sys._getframe()):  # noqa: SLF001 - documented, despite its name
+    for frame in callers(sys._getframe()):  # noqa: SLF001 - documented, despite its name
         variables = frame.f_globals
         names = frame.f_code.co_names
         if (

@@ -6,16 +6,18 @@ import ast
 import contextlib
 import functools
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from importlib.machinery import ModuleSpec, SourceFileLoader
-from importlib.util import decode_source, resolve_name
+from importlib.util import decode_source
 from pathlib import Path
 from types import CodeType, ModuleType
 from typing import NamedTuple
 
+from coterie._base.inspection.bytecode import outline_code, walk_code
+from coterie._base.inspection.imports import find_imports, with_packages
 from coterie._base.inspection.objects import read_namespace
 from coterie._base.inspection.origins import is_user_code
-from coterie._distributed.references import find_imports, find_references
+from coterie._distributed.references import find_references
 from coterie._serialization.introspection import defined_in, functions_in
 from coterie.exceptions import ConfigError
 
@@ -49,7 +51,7 @@ def find_own() -> frozenset[str]:
     modules = sys.modules.copy()
     if _search[0] != [*modules]:
         names = (name for name, module in modules.items() if _is_own(name, module))
-        packages = {each for name in names for each in _with_packages(name) if each in modules}
+        packages = {each for name in names for each in with_packages(name) if each in modules}
         namespaces = {name for name in packages if getattr(_spec(name), "origin", "") is None}
         _search = (
             [*modules],
@@ -70,10 +72,6 @@ def _spec(name: str) -> ModuleSpec | None:
     return spec if isinstance(spec, ModuleSpec) else None
 
 
-def _with_packages(name: str) -> list[str]:
-    return [name.rsplit(".", depth)[0] for depth in range(name.count("."), -1, -1)]
-
-
 def find_referenced(pickles: Iterable[bytes]) -> frozenset[str]:
     """Return the program's modules that pickles refer to, or that the functions in them import."""
     own = find_own()
@@ -81,8 +79,8 @@ def find_referenced(pickles: Iterable[bytes]) -> frozenset[str]:
     specs = filter(None, map(_spec, own if codes else ()))
     packages = {spec.origin: spec.parent for spec in specs}
     for code in codes:
-        names.update(_resolve(find_imports(code), packages.get(code.co_filename)))
-    return own.intersection(each for name in names for each in _with_packages(name))
+        names.update(_expand_stars(find_imports(code, packages.get(code.co_filename))))
+    return own.intersection(each for name in names for each in with_packages(name))
 
 
 def read_needed(names: Iterable[str]) -> dict[str, Source]:
@@ -91,35 +89,31 @@ def read_needed(names: Iterable[str]) -> dict[str, Source]:
     sources: dict[str, Source] = {}
     pending = sorted(names)
     for wanted in pending:
-        for name in _with_packages(wanted):
+        for name in with_packages(wanted):
             if name in own and name not in sources and (spec := _spec(name)) is not None:
                 with contextlib.suppress(OSError):  # the file was deleted after the import
                     sources[name] = _read(spec)
-                    pending += _resolve(_imports_of(sources[name]), spec.parent)
+                    pending += _expand_stars(_imports_of(sources[name], spec.parent))
     return sources
 
 
-def _resolve(names: Iterable[str], package: str | None) -> list[str]:
-    resolved = []
+def _expand_stars(names: list[str]) -> Iterator[str]:
+    """Add the submodules that ``from package import *`` imports, which are those in ``__all__``."""
     for name in names:
-        with contextlib.suppress(ImportError):  # the statement would fail too
-            absolute = resolve_name(name, package)
-            if absolute.endswith(".*"):  # this imports the submodules that `__all__` names
-                members = read_namespace(sys.modules.get(absolute[:-2])).get("__all__", ())
-                resolved += [absolute[:-1] + member for member in members]
-            resolved.append(absolute)
-    return resolved
+        if name.endswith(".*"):
+            members = read_namespace(sys.modules.get(name[:-2])).get("__all__", ())
+            yield from (name[:-1] + member for member in members)
+        yield name
 
 
 @functools.lru_cache(4096)
-def _imports_of(source: Source) -> list[str]:
+def _imports_of(source: Source, package: str | None) -> list[str]:
     tree = ast.parse(source.text)
     for node in tree.body:
         if isinstance(node, ast.If) and ast.unparse(node.test) in _NEVER_TRUE:
-            node.test = ast.copy_location(
-                ast.Constant(value=False), node.test
-            )  # the compiler drops the block
-    return list(find_imports(compile(tree, source.file, "exec", dont_inherit=True)))
+            # The compiler then drops the block.
+            node.test = ast.copy_location(ast.Constant(value=False), node.test)
+    return find_imports(compile(tree, source.file, "exec", dont_inherit=True), package)
 
 
 def _read(spec: ModuleSpec) -> Source:
@@ -148,22 +142,19 @@ def _read(spec: ModuleSpec) -> Source:
 def is_edited(module: ModuleType, file: str, text: str) -> bool:
     """Whether the source defines a function of a module differently from the imported version."""
     try:
-        codes = [compile(text, file, "exec", dont_inherit=True)]
+        compiled = compile(text, file, "exec", dont_inherit=True)
     except SyntaxError:
         return True
     defined: dict[str, list[object]] = {}
-    for code in codes:
-        codes.extend(each for each in code.co_consts if isinstance(each, CodeType))
-        defined.setdefault(code.co_qualname, []).append(_fingerprint(code))
+    for code in walk_code(compiled):
+        defined.setdefault(code.co_qualname, []).append(outline_code(code, _show_constant))
     # Ignore a function that is missing from the source, because it may be left over from before a reload. If
     # a task uses it, the worker reports it as missing.
     imported = [function.__code__ for function in defined_in(module)]
     both = [code for code in imported if code.co_filename == file and code.co_qualname in defined]
-    return any(_fingerprint(code) not in defined[code.co_qualname] for code in both)
+    return any(outline_code(code, _show_constant) not in defined[code.co_qualname] for code in both)
 
 
-def _fingerprint(value: object) -> object:
-    """Return a value that is equal for two code objects that differ only in line numbers."""
-    if isinstance(value, CodeType):
-        return value.co_code, value.co_names, tuple(map(_fingerprint, value.co_consts))
+def _show_constant(value: object) -> object:
+    """Return a constant as text, in which 1 differs from 1.0, and NaN equals itself."""
     return frozenset(map(repr, value)) if isinstance(value, frozenset) else repr(value)

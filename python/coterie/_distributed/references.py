@@ -1,15 +1,14 @@
-"""Finds the modules that pickles and code import, without importing any."""
+"""Finds the modules that pickles import, without importing any."""
 
 from __future__ import annotations
 
 import contextlib
-import dis
 import functools
 import io
 import itertools
 import pickle
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from types import CodeType
 from typing import Any
 
@@ -81,17 +80,3 @@ class _Reader(pickle.Unpickler):
         if module.startswith("cloudpickle") and name == "_builtin_type":
             return lambda kind: CodeType if kind == "CodeType" else _Anything
         return _Anything
-
-
-def find_imports(code: CodeType) -> Iterator[str]:
-    """Yield the names in the import statements of code and its functions. Relative ones keep their dots."""
-    if dis.opmap["IMPORT_NAME"] in code.co_code[::2]:
-        steps = [each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG"]
-        for level, members, step in zip(steps, steps[1:], steps[2:], strict=False):
-            if step.opname == "IMPORT_NAME":
-                name = "." * level.argval + step.argval
-                yield name
-                yield from (f"{name}.{each}" if step.argval else name + each for each in members.argval or ())
-    for part in code.co_consts:
-        if isinstance(part, CodeType):
-            yield from find_imports(part)

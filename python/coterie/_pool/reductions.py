@@ -22,6 +22,7 @@ from types import BuiltinFunctionType, FunctionType, MethodType
 from typing import Any, Literal
 
 from coterie._base.borrowed import stdlib
+from coterie._base.inspection.objects import slots_of
 from coterie._coterie import PoolCore
 from coterie._pool.failures import reduce_error
 from coterie._pool.side_effects import has_side_effect, is_connection, refuse_object
@@ -117,7 +118,7 @@ class Rules:
         if _REDUCE_EX(thing)[1][0] is not kind:
             return Rule("reduce", _REDUCE_EX, is_mutable=is_mutable)
         arguments = operator.methodcaller("__getnewargs__") if hasattr(kind, "__getnewargs__") else None
-        slots = tuple(copyreg._slotnames(kind))  # type: ignore[attr-defined]  # noqa: SLF001 - as in `object.__getstate__`
+        slots = tuple(slots_of(kind))
         method: Literal["attributes", "arguments"] = (
             "attributes" if hasattr(thing, "__dict__") else "arguments"
         )

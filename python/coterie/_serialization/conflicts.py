@@ -14,6 +14,7 @@ from types import FunctionType, ModuleType
 from typing import Any
 
 from coterie._base.inspection.bytecode import operand_names
+from coterie._base.inspection.origins import is_standard
 from coterie._serialization.fingerprints import ATOMS, read_attributes
 from coterie._serialization.initialized import record
 from coterie._serialization.introspection import Namespace, attribute, module_name, walk, wrapped
@@ -94,7 +95,7 @@ def _differ(copy: object, own: object) -> bool:
 def _outline(value: Any) -> object:  # noqa: PLR0911 - one for each kind of value
     """Return what is compared of a value apart from its parts."""
     kind = type(value)
-    if kind.__name__ in _VALUES and kind.__module__.partition(".")[0] in sys.stdlib_module_names:
+    if kind.__name__ in _VALUES and is_standard(kind):
         return str(value)  # unlike ``==``, this lets NaN equal itself
     if kind in ATOMS:
         return value

@@ -16,9 +16,9 @@ from types import BuiltinMethodType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 from coterie._base.inspection.objects import list_slots, read_namespace, stored_attributes
-from coterie._base.inspection.origins import is_user_code
+from coterie._base.inspection.origins import is_standard, is_user_code
 from coterie._serialization import introspection
-from coterie._serialization.reducing import Reduced, Reducers, is_shared
+from coterie._serialization.reducing import Reduced, is_shared
 
 #: The types whose values never change.
 ATOMS = frozenset({bool, bytes, complex, float, int, str, type(None)})
@@ -47,7 +47,6 @@ _HOLDERS = (
 _COLUMN_DATA = ("_ndarray", "_data", "_mask", "_pa_array")
 _IMMUTABLE: tuple[Any, ...] = (*ATOMS, type(...), ModuleType)
 _RECORDS = ("types.SimpleNamespace", "argparse.Namespace")
-_TABLES = (("numpy", "ndarray"), ("pandas", "DataFrame"), ("pandas", "Series"))
 _GENERATORS = (("random", "Random"), ("numpy.random", "Generator"), ("numpy.random", "RandomState"))
 
 
@@ -236,6 +235,18 @@ class _WholeContents(Contents):
         return plain.shape, plain.strides
 
 
+class _PlainContents(Contents):
+    """Reads a small value that consists of numbers, text and built-in containers, and gives up at anything else."""
+
+    is_complete = False
+
+    def _read(self, value: object) -> None:
+        self.is_complete = self._walk(value)
+
+    def state_of(self, thing: Any) -> object:
+        raise TypeError(type(thing))
+
+
 def _find_owner(view: Any) -> Any:
     """Return the array whose memory a view shows. NumPy's stride tricks put an object of their own in between."""
     owner = base = view
@@ -272,7 +283,7 @@ def _is_internal(kind: type) -> bool:
     """Return whether the attributes of a class's objects are machinery, like those of locks and loggers."""
     package = _package(kind)
     is_record = f"{package}.{kind.__name__}" in _RECORDS
-    return package == "coterie" or (package in sys.stdlib_module_names and not is_record)
+    return package == "coterie" or (is_standard(kind) and not is_record)
 
 
 def _package(kind: type) -> str:
@@ -313,7 +324,7 @@ def read_attributes(thing: object) -> object:
         return [block.values for block in blocks]
     if package == "pandas" and (arrays := [attributes[name] for name in _COLUMN_DATA if name in attributes]):
         return arrays
-    if package in sys.stdlib_module_names or is_user_code(kind):
+    if is_standard(kind) or is_user_code(kind):
         return attributes
     # Generators are kept, because SciPy's distributions hold theirs in a private attribute.
     return {name: each for name, each in attributes.items() if name[:1] != "_" or is_generator(each)}
@@ -330,75 +341,5 @@ def summarize_state(value: object) -> object:
     if issubclass(type(value), type | FunctionType):
         attributes = [each for name, each in vars(value).items() if not name.startswith("__")]
         return [(id(each), type(each) in (dict, list, set) and summarize_state(each)) for each in attributes]
-    return plain_pickle(value) or object()
-
-
-def plain_pickle(value: object) -> bytes | None:
-    """Pickle a small value that consists of numbers, text and built-in containers; return None for any other."""
-    pickled = pickle_or_length(value)
-    return pickled if isinstance(pickled, bytes) else None
-
-
-def pickle_or_length(value: object, reducers: Reducers | None = None) -> bytes | int | None:
-    """Return what `plain_pickle` does, but the length of an array or of a value that is only too large.
-
-    The types in `reducers` count as plain data.
-    """
-    pickled = _BoundedBuffer()
-    pickler = _PlainPickler(pickled)
-    pickler.reducers = reducers or {}
-    try:
-        pickler.dump(value)
-    except OverflowError:
-        return plain_length(value)
-    # This also catches a value that is nested too deeply, or that another thread is changing.
-    except (RuntimeError, TypeError):
-        return _count_rows(value)
-    return bytes(pickled)
-
-
-def plain_length(value: Any, budget: int = _SAMPLE) -> int | None:
-    """Return the length of text, an array or a built-in container; None for any other value.
-
-    A container with fewer items than `budget` adds the lengths of the containers in it, which share the budget.
-    """
-    if type(value) not in (bytearray, bytes, dict, frozenset, list, set, str, tuple):
-        return _count_rows(value)
-    if type(value) not in (dict, list, tuple) or len(value) >= budget:
-        return len(value)
-    items = list(value.values() if type(value) is dict else value)
-    # Text does not count, because paths and names of hosts differ between machines.
-    lengths = (plain_length(each, budget // (len(items) + 1)) for each in items if type(each) is not str)
-    return len(items) + sum(filter(None, lengths))
-
-
-def _count_rows(value: Any) -> int | None:
-    """Return the length of a NumPy array or a pandas table; None for any other value, also of a subclass."""
-    kinds = (getattr(sys.modules.get(module), name, None) for module, name in _TABLES)
-    return len(value) if type(value) in kinds and value.ndim else None
-
-
-class _PlainPickler(pickle.Pickler):
-    """Pickles numbers, text and built-in containers only, and so runs none of the user's code."""
-
-    reducers: Reducers
-    #: The function that the last reducer has named, which is pickled next.
-    _loader: object = None
-
-    def reducer_override(self, value: object) -> Any:
-        if value is self._loader:
-            return NotImplemented
-        if type(value) not in self.reducers:
-            raise TypeError
-        reduced = self.reducers[type(value)](value)
-        self._loader = reduced[0]
-        return reduced
-
-
-class _BoundedBuffer(bytearray):
-    """A file in memory that refuses to grow beyond `_BYTES_MAX`."""
-
-    def write(self, data: bytes) -> None:
-        if len(self) + len(data) > _BYTES_MAX:
-            raise OverflowError
-        self.extend(data)
+    contents = _PlainContents(value)
+    return contents.data if contents.is_complete else object()

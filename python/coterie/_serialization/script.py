@@ -7,11 +7,11 @@ import gc
 import symtable
 import sys
 import threading
-from collections.abc import Iterator
 from importlib.util import find_spec
-from types import FrameType, FunctionType, ModuleType
+from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
+from coterie._base.inspection.frames import callers
 from coterie._base.inspection.sources import read_source, syntax_tree
 
 
@@ -73,7 +73,7 @@ def find_running_guard() -> Guard:
     if locate_script().module.endswith("__main__"):
         return Guard(0, frozenset())  # multiprocessing never imports the `__main__.py` of a package
     frame = sys._current_frames().get(threading.main_thread().ident or 0)  # noqa: SLF001 - documented, despite its name
-    lines = [each.f_lineno for each in walk_stack(frame) if each.f_code.co_name == "<module>"]
+    lines = [each.f_lineno for each in callers(frame) if each.f_code.co_name == "<module>"]
     source = read_source("__main__")
     for node in syntax_tree(source).body if lines else ():
         if _is_guard(node) and node.lineno <= lines[-1] <= (node.end_lineno or 0):
@@ -98,7 +98,7 @@ def is_unconditional(name: str, lines: tuple[int, ...]) -> bool:
 def find_used_globals() -> set[str]:
     """Return the globals that the script's functions use, except for the functions that are running, like `main`."""
     main = vars(sys.modules["__main__"])
-    running = {each.f_code.co_name for each in walk_stack(sys._getframe()) if each.f_globals is main}  # noqa: SLF001 - documented, despite its name
+    running = {each.f_code.co_name for each in callers(sys._getframe()) if each.f_globals is main}  # noqa: SLF001 - documented, despite its name
     scopes = symtable.symtable(read_source("__main__"), "", "exec").get_children()
     guard = find_running_guard()
     names: set[str] = set()
@@ -119,10 +119,3 @@ def _find_globals(scope: symtable.SymbolTable) -> set[str]:
 def _is_guard(node: ast.AST) -> bool:
     """Return whether a statement is ``if __name__ == "__main__":``."""
     return isinstance(node, ast.If) and "__name__" in ast.unparse(node.test)
-
-
-def walk_stack(frame: FrameType | None) -> Iterator[FrameType]:
-    """Yield a frame and its callers."""
-    while frame is not None:
-        yield frame
-        frame = frame.f_back

@@ -7,7 +7,6 @@ import functools
 import inspect
 import itertools
 import operator
-import sys
 from collections.abc import Callable, Iterable
 from datetime import timedelta, tzinfo
 from math import inf
@@ -16,6 +15,7 @@ from typing import Any, ParamSpec, TypeVar, get_args, overload
 from coterie._base import deferred, simulated
 from coterie._base.awaitables import in_thread
 from coterie._base.durations import in_seconds
+from coterie._base.inspection.frames import find_running_module
 from coterie._cluster.client.arguments import refused, seconds, text, whole_number
 from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.client.holds import checked_ttl
@@ -34,7 +34,7 @@ from coterie.tasks._batches import transaction_holds
 from coterie.tasks._cells import may_replace_task, note_task, with_hook
 from coterie.tasks._counts import count_tasks
 from coterie.tasks._jobs import Job
-from coterie.tasks._modules import HasStore, running_module
+from coterie.tasks._modules import HasStore
 from coterie.tasks._records import Failure, JobInfo, failures_of, list_jobs
 from coterie.tasks._schedules import Cron, Scheduler
 from coterie.tasks._states import JobStatus
@@ -115,7 +115,8 @@ class Tasks(HasStore):
         if isinstance(client, str):
             self._store.use_address(client)
         self._store.waits_for_commit = checked_flag("wait_for_commit", wait_for_commit)
-        self._store.origin = running_module(sys._getframe())  # noqa: SLF001 - documented, despite its name
+        frame = find_running_module()
+        self._store.origin = (str(frame.f_globals.get("__name__")), frame.f_lineno) if frame else ("", 0)
 
     @property
     def client(self) -> Client:

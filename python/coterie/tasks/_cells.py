@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import sys
-import traceback
 import weakref
 from typing import NamedTuple
 
 from coterie._base import kernels
+from coterie._base.inspection.frames import find_running_module
 from coterie.tasks._store import Hook, JobStore
 
 
@@ -71,8 +70,6 @@ def _running_statement() -> _Statement | None:
     """Return the statement of a cell that has led to this call; None outside a notebook, and during an import."""
     if (run := kernels.cell()) is None:
         return None
-    for frame, line in traceback.walk_stack(sys._getframe()):  # noqa: SLF001 - documented, despite its name
-        if frame.f_code.co_name == "<module>":
-            is_cell = frame.f_globals.get("__name__") == "__main__"
-            return _Statement(run, (frame.f_code.co_filename, line)) if is_cell else None
-    return None
+    if (frame := find_running_module()) is None or frame.f_globals.get("__name__") != "__main__":
+        return None
+    return _Statement(run, (frame.f_code.co_filename, frame.f_lineno))

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import os
-import traceback
 from collections.abc import Callable
 from dataclasses import dataclass
 from importlib import import_module
 from importlib.util import find_spec
-from types import FrameType, ModuleType
+from types import ModuleType
 
 from coterie.exceptions import ConfigError
 from coterie.tasks._store import JobStore
@@ -54,14 +53,6 @@ def stores_in(module: ModuleType) -> dict[str, JobStore]:
     # `isinstance` would wake lazy objects, such as Django's settings.
     items = [*vars(module).items()]
     return {name: each._store for name, each in items if issubclass(type(each), HasStore)}  # noqa: SLF001 - a class of this module
-
-
-def running_module(frame: FrameType) -> tuple[str, int]:
-    """Return the name and the line of the innermost module whose top-level code has led to a frame."""
-    modules = (
-        (each, line) for each, line in traceback.walk_stack(frame) if each.f_code.co_name == "<module>"
-    )
-    return next(((str(each.f_globals.get("__name__")), line) for each, line in modules), ("", 0))
 
 
 def set_up_django(module: str) -> None:

@@ -10,6 +10,7 @@ import bisect
 import weakref
 from typing import Any
 
+from coterie._base.inspection.objects import read_namespace
 from coterie._cluster.client.connections import connectors
 from coterie._cluster.client.keyvalue_sync import KeyValue
 from coterie.testing import _options
@@ -21,7 +22,7 @@ _authors = weakref.WeakKeyDictionary[object, list[tuple[int, object]]]()
 
 def memory_of(client: Any) -> KeyValue | None:
     """Return the store of an open ``memory:`` client, also of one for an event loop; None for other clients."""
-    attributes = object.__getattribute__(client, "__dict__")
+    attributes = read_namespace(client)
     if not attributes["_url"].startswith("memory:") or attributes["_core"].is_closed():
         return None
     return KeyValue(getattr(attributes["_core"], "compiled", attributes["_core"]), _TIMEOUT)

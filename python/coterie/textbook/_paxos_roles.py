@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import Any
 
+from coterie._base.inspection.objects import stored_attributes
 from coterie._coterie import TextbookPaxos, textbook_conclude
 from coterie.exceptions import ConfigError, UnavailableError, UnknownNodeError, UnknownOutcomeError
 from coterie.textbook._delivery import deliver
@@ -23,7 +24,7 @@ from coterie.textbook._paxos_steps import (
     is_message,
     proposer_step,
 )
-from coterie.textbook._values import attributes_of, is_alike, keep_identity, same, snapshot
+from coterie.textbook._values import is_alike, keep_identity, same, snapshot
 
 __all__ = ["Acceptor", "PaxosAcceptor", "PaxosProposer", "Proposer"]
 
@@ -486,7 +487,7 @@ def _holders(node: object, value: object) -> set[str]:
         return same(item, value) or (depth > 0 and any(holds(part, depth - 1) for part in parts))
 
     # Two levels reach a list of (ballot, value) pairs.
-    return {name for name, item in attributes_of(node).items() if holds(item, 2)}
+    return {name for name, item in stored_attributes(node).items() if holds(item, 2)}
 
 
 def _is_cleared(node: object) -> bool:

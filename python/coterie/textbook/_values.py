@@ -8,9 +8,10 @@ import dataclasses
 import operator
 from collections import deque
 from collections.abc import Callable, Iterable
-from types import MemberDescriptorType, MethodType
+from types import MethodType
 from typing import Any, TypeVar
 
+from coterie._base.inspection.objects import stored_attributes
 from coterie.exceptions import ConfigError
 from coterie.textbook._memory import Remembering, recall, remember
 
@@ -41,7 +42,7 @@ def same(one: Any, other: Any) -> bool:
 def _have_same_parts(one: Any, other: Any) -> bool:
     if isinstance(one, list | tuple | deque):
         return len(one) == len(other) and all(map(same, one, other))
-    one, other = (it if isinstance(it, dict) else attributes_of(it) for it in (one, other))
+    one, other = (it if isinstance(it, dict) else stored_attributes(it) for it in (one, other))
     return bool(one) and one.keys() == other.keys() and all(same(one[key], other[key]) for key in one)
 
 
@@ -53,16 +54,6 @@ def is_alike(one: object, other: object) -> bool:
         return len(one) == len(other) and all(map(is_alike, one, other))
     has_no_equality = type(one) is type(other) and type(one).__eq__ is object.__eq__
     return has_no_equality or repr(one) == repr(other)
-
-
-def attributes_of(item: object) -> dict[str, Any]:
-    """Return an object's own attributes, including its slots."""
-    attributes = dict(getattr(item, "__dict__", {}))
-    for cls in type(item).__mro__:
-        for name, slot in vars(cls).items() if "__slots__" in vars(cls) else ():
-            if isinstance(slot, MemberDescriptorType) and hasattr(item, name):
-                attributes[name] = getattr(item, name)
-    return attributes
 
 
 def keep_identity(nodes: Iterable[object]) -> None:
@@ -114,7 +105,7 @@ def _replace_parts(whole: object, copy_of: Callable[[Any], Any]) -> None:
             if (item_copy := copy_of(item)) is not item:
                 whole[key] = item_copy
     else:
-        for name, item in attributes_of(whole).items():
+        for name, item in stored_attributes(whole).items():
             if (item_copy := copy_of(item)) is not item:
                 object.__setattr__(whole, name, item_copy)  # also if the object is frozen
 

@@ -1,25 +1,38 @@
-"""The names that a function uses, also in its nested functions."""
+"""What the code of a function consists of, with that of its nested functions."""
 
 from __future__ import annotations
 
 import functools
+from collections.abc import Callable, Iterator
 from types import CodeType
+
+
+def walk_code(code: CodeType) -> Iterator[CodeType]:
+    """Yield code, and then all that is nested in it. Before Python 3.12, that includes comprehensions."""
+    yield code
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from walk_code(constant)
+
+
+def outline_code(code: CodeType, describe: Callable[[object], object] = lambda constant: constant) -> object:
+    """Return data that is equal for code that differs only in line numbers. The keys of caches depend on its form."""
+    constants = [
+        outline_code(each, describe) if isinstance(each, CodeType) else describe(each)
+        for each in code.co_consts
+    ]
+    return code.co_code, code.co_names, constants
 
 
 def global_names(code: CodeType) -> list[str]:
     """Return the global names and the attributes that a function uses, in order."""
-    # Before Python 3.12, a comprehension has code of its own.
-    inner = [name for part in code.co_consts if isinstance(part, CodeType) for name in global_names(part)]
-    return [*code.co_names, *inner]
+    return [name for part in walk_code(code) for name in part.co_names]
 
 
 @functools.lru_cache(1024)
 def operand_names(code: CodeType, operation: str) -> frozenset[str]:
     """Return the arguments of one bytecode `operation` in `code` and in its nested functions."""
-    own = frozenset(_read_arguments(code, operation))
-    return own.union(
-        *(operand_names(each, operation) for each in code.co_consts if isinstance(each, CodeType))
-    )
+    return frozenset(name for part in walk_code(code) for name in _read_arguments(part, operation))
 
 
 def _read_arguments(code: CodeType, operation: str) -> list[str]:

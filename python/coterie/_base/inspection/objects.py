@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from types import MemberDescriptorType
+import copyreg
+from types import FunctionType, MemberDescriptorType
 from typing import Any
 
 
@@ -23,6 +24,11 @@ def list_slots(kind: type) -> dict[str, MemberDescriptorType]:
     return {name: member for name, member in members if type(member) is MemberDescriptorType}
 
 
+def slots_of(kind: type) -> list[str]:
+    """Return the names of the same slots in the order in which pickle stores them."""
+    return copyreg._slotnames(kind)  # type: ignore[attr-defined, no-any-return]  # noqa: SLF001 - as in `object.__getstate__`
+
+
 def stored_attributes(value: object) -> dict[str, Any]:
     """Return the contents of an object's slots and ``__dict__``."""
     attributes: dict[str, Any] = {}
@@ -31,3 +37,12 @@ def stored_attributes(value: object) -> dict[str, Any]:
             attributes[name] = slot.__get__(value)
     attributes.update(read_namespace(value))
     return attributes
+
+
+def read_closure(function: FunctionType) -> dict[str, Any]:
+    """Return the variables of a function's closure, without those that have no value yet."""
+    variables = {}
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        with contextlib.suppress(ValueError):
+            variables[name] = cell.cell_contents
+    return variables

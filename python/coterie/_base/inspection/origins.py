@@ -49,6 +49,11 @@ def _is_library(module: str, file: str) -> bool:
     return _is_recorded(parts, -depth, "RECORD")
 
 
+def is_standard(kind: type) -> bool:
+    """Return whether a class belongs to the standard library."""
+    return str(kind.__module__).partition(".")[0] in sys.stdlib_module_names
+
+
 def is_from_index(file: str) -> bool:
     """The rule of simulations: whether a file was installed from a package index, and not from a path, as tox does."""
     parts = os.path.normcase(os.path.normpath(file)).split(os.sep)  # noqa: PTH206 - pathlib loads slowly

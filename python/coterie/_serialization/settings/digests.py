@@ -24,6 +24,7 @@ from types import BuiltinFunctionType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
 from coterie._base.inspection.objects import read_namespace, stored_attributes
+from coterie._base.inspection.origins import is_standard
 from coterie._serialization import introspection
 from coterie._serialization.fingerprints import ATOMS, is_generator
 from coterie._serialization.settings.checksums import compute_checksum
@@ -34,7 +35,6 @@ from coterie._serialization.settings.values import (
     is_filled_getter,
     is_proxy,
     is_resource,
-    is_standard,
     name_kind,
     name_logger,
     read_parts,
@@ -577,7 +577,7 @@ def _has_identity(value: object) -> bool:
 
 
 def _name_function(function: FunctionType) -> str:
-    module = str(function.__globals__.get("__name__")).replace("__mp_main__", "__main__")
+    module = introspection.module_name(function.__globals__)
     code = function.__code__
     # Only its line tells one lambda from another.
     return f"{module}.{code.co_qualname}:{code.co_firstlineno if code.co_name == '<lambda>' else ''}"

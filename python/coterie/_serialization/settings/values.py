@@ -11,8 +11,8 @@ from contextvars import ContextVar
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple, NoReturn
 
-from coterie._base.inspection.objects import read_namespace, stored_attributes
-from coterie._base.inspection.origins import is_user_code
+from coterie._base.inspection.objects import read_closure, read_namespace, stored_attributes
+from coterie._base.inspection.origins import is_standard, is_user_code
 from coterie._serialization import introspection
 from coterie._serialization.fingerprints import ATOMS
 
@@ -73,9 +73,7 @@ def read_parts(value: Any) -> dict[Any, Any]:
     """Return the variables of a closure or a context, or the attributes of any other object."""
     kind = type(value)
     if kind is FunctionType:
-        return dict(
-            zip(value.__code__.co_freevars, map(introspection.contents, value.__closure__ or ()), strict=True)
-        )
+        return read_closure(value)
     if issubclass(kind, (type, ModuleType)):
         variables = vars(value).copy()
         return {
@@ -103,11 +101,6 @@ def is_proxy(value: object) -> bool:
 def name_logger(logger: logging.Logger) -> str:
     """Return a logger's name as it is in the program. A worker imports the script under another name."""
     return logger.name.replace("__mp_main__", "__main__")
-
-
-def is_standard(kind: type) -> bool:
-    """Return whether a class belongs to the standard library."""
-    return str(kind.__module__).partition(".")[0] in sys.stdlib_module_names
 
 
 def is_immutable(value: Any) -> bool:

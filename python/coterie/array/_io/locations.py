@@ -15,6 +15,7 @@ from pathlib import Path, PurePath, PurePosixPath
 from typing import Any, NamedTuple
 
 from coterie._base.borrowed import dask as borrowed_dask, xarray as borrowed_xarray, zarr as borrowed_zarr
+from coterie._base.inspection.objects import read_namespace
 from coterie.array._core.base import Array
 from coterie.array._core.calls import node
 from coterie.array._core.default_engines import Persisted
@@ -209,7 +210,7 @@ def _of_file_system(system: Any, path: str) -> _Location:
     # Unwrap the file system. A wrapper adds a cache, a path prefix or an async interface.
     while True:
         # On a caching file system, `vars` would return the wrapped system's attributes.
-        own = object.__getattribute__(system, "__dict__")
+        own = read_namespace(system)
         if (inner := own.get("sync_fs") or own.get("fs")) is None:
             break
         if type(system).__name__ == "DirFileSystem":

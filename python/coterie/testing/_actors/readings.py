@@ -9,8 +9,8 @@ from decimal import Decimal
 from types import FrameType
 from unittest.mock import NonCallableMock
 
+from coterie._base.inspection.frames import callers
 from coterie.testing._actors.instrumentation.accesses import Access, access_of, paths_in
-from coterie.testing._actors.simulator.events import callers
 from coterie.testing._actors.simulator.objects import COLLECTIONS, is_a
 from coterie.testing._actors.simulator.statements import statements_of
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import inspect
 import logging
@@ -13,9 +12,11 @@ import weakref
 from abc import ABC
 from collections.abc import Callable
 from pathlib import Path
-from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from types import BuiltinMethodType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, Generic
 
+from coterie._base.inspection.bytecode import outline_code
+from coterie._base.inspection.objects import read_closure
 from coterie._base.inspection.origins import is_user_code
 from coterie._cluster.recipes.objects.attributes import attributes_of
 from coterie._cluster.recipes.pickling.pickles import digest_of
@@ -89,7 +90,7 @@ class Identity:
             description = describe(wrapped)
         elif kind is FunctionType:
             # All lambdas of a scope have one name.
-            code = _code_of(value.__code__) if value.__code__.co_name == "<lambda>" else None
+            code = outline_code(value.__code__) if value.__code__.co_name == "<lambda>" else None
             bound_values = _bound_values(value)
             if callable(wrapped) and not is_user_code(
                 value
@@ -140,18 +141,10 @@ def _warn_once(kind: str) -> None:
 
 def _bound_values(function: Any) -> list[object]:
     """Return the values of a closure, and the defaults, with which a loop or a factory may bind values."""
-    values = []
-    for cell in function.__closure__ or ():
-        with contextlib.suppress(ValueError):  # not assigned yet
-            values.append(cell.cell_contents)
+    values = [*read_closure(function).values()]
     if "<" in function.__qualname__:
         values += [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
     return values
-
-
-def _code_of(code: CodeType) -> object:
-    constants = [_code_of(each) if isinstance(each, CodeType) else each for each in code.co_consts]
-    return code.co_code, code.co_names, constants
 
 
 def _name_of(definition: Any) -> tuple[str, str]:

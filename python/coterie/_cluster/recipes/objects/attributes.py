@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import contextlib
 
+from coterie._base.inspection.objects import slots_of
 from coterie._cluster.recipes.pickling.copies import IMMUTABLE
 from coterie._cluster.recipes.pickling.pickles import grafted
-from coterie._cluster.recipes.pickling.shapes import slots_of
 
 
 def plain_attributes(value: object) -> dict[str, object]:
-    """Return the contents of an object's `__dict__` and slots."""
+    """Return an object's attributes as pickle sees them. Stored digests depend on their order."""
     slots = {name: getattr(value, name) for name in slots_of(type(value)) if hasattr(value, name)}
     return getattr(value, "__dict__", {}) | slots
 

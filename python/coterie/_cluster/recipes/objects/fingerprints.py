@@ -32,8 +32,10 @@ from types import CodeType, FunctionType, MappingProxyType, MethodType, ModuleTy
 from typing import Any
 
 from coterie._base.inspection.bytecode import global_names
+from coterie._base.inspection.imports import find_imports
+from coterie._base.inspection.objects import read_closure
 from coterie._base.inspection.origins import is_in_packages_directory
-from coterie._cluster.recipes.objects.imports import changes_in, code_in, file_of, imports_in
+from coterie._cluster.recipes.objects.imports import changes_in, code_in, file_of
 from coterie._cluster.recipes.pickling.pickles import digest_of
 from coterie._cluster.recipes.pickling.shapes import model_fields
 
@@ -170,10 +172,7 @@ class _Reader:
                 if isinstance(each, FunctionType | staticmethod | classmethod) or not name.startswith("__")
             ]
             return members, self._fields(value), [self.describe("", base) for base in value.__bases__]
-        cells = {}
-        for name, cell in zip(value.__code__.co_freevars, value.__closure__ or (), strict=True):
-            with contextlib.suppress(ValueError):  # the variable has no value yet
-                cells[name] = cell.cell_contents
+        cells = read_closure(value)
         used = [*cells, *global_names(value.__code__)]
         defaults = value.__defaults__, tuple((value.__kwdefaults__ or {}).items())
         scope = value.__globals__ | cells
@@ -232,7 +231,7 @@ class _Reader:
 
     def _imports(self, code: CodeType, package: str) -> list[object]:
         """Describe the program's modules that some code imports, directly or not, without importing them."""
-        waiting = imports_in(code, package)
+        waiting = find_imports(code, package)
         modules = []
         while waiting:
             if (name := waiting.pop()) in self._imported:
@@ -242,7 +241,7 @@ class _Reader:
             if path and self.is_own(name, path) and (module := code_in(path)) is not None:
                 modules.append(self.describe("", module))
                 parent = name if path.endswith("__init__.py") else name.rpartition(".")[0]
-                waiting += imports_in(module, parent)
+                waiting += find_imports(module, parent)
         return modules
 
     def _lookups(self, scope: dict[str, object], names: Iterable[str], strings: Iterable[str] = ()) -> object:

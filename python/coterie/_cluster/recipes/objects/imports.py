@@ -1,4 +1,4 @@
-"""Finds the imports, the mutated variables and the modules of code, without running that code."""
+"""Finds the code of modules without importing them, and the variables that code mutates."""
 
 from __future__ import annotations
 
@@ -14,25 +14,6 @@ _ATTRIBUTE_LOADS = ("LOAD_ATTR", "LOAD_METHOD")
 _LOADS = ("LOAD_GLOBAL", "LOAD_DEREF", *_ATTRIBUTE_LOADS)
 _MUTATING_METHODS = {"add", "append", "appendleft", "clear", "discard", "extend", "insert", "move_to_end"}
 _MUTATING_METHODS |= {"pop", "popitem", "popleft", "remove", "setdefault", "update"}
-
-
-def imports_in(code: CodeType, package: str) -> list[str]:
-    """Return the full names of everything that `code` and its inner functions may import."""
-    names = [
-        name for each in code.co_consts if isinstance(each, CodeType) for name in imports_in(each, package)
-    ]
-    if dis.opmap["IMPORT_NAME"] not in code.co_code[::2]:
-        return names
-    steps = [step for step in dis.get_instructions(code) if step.opname != "EXTENDED_ARG"]
-    for level, members, step in zip(steps, steps[1:], steps[2:], strict=False):
-        if step.opname == "IMPORT_NAME":
-            try:
-                module = importlib.util.resolve_name("." * level.argval + step.argval, package)
-            except ImportError:  # the import statement itself would fail too
-                continue
-            names += itertools.accumulate(module.split("."), "{}.{}".format)
-            names += [f"{module}.{member}" for member in members.argval or ()]
-    return names
 
 
 def changes_in(code: CodeType) -> set[str]:

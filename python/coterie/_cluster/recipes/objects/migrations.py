@@ -7,6 +7,7 @@ import functools
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
+from coterie._base.inspection.objects import slots_of
 from coterie._cluster.recipes.objects.attributes import attributes_of
 from coterie._cluster.recipes.objects.definitions import Definition
 from coterie._cluster.recipes.objects.encoding import Call, CallCodec, Codec
@@ -14,7 +15,7 @@ from coterie._cluster.recipes.objects.errors import DEPLOY, LOCAL_ERRORS, STORE_
 from coterie._cluster.recipes.objects.records import Snapshot, tag_of, unpacked, version_of
 from coterie._cluster.recipes.pickling import pickles
 from coterie._cluster.recipes.pickling.copies import IMMUTABLE, copier_of
-from coterie._cluster.recipes.pickling.shapes import ShapeError, Unconverted, slots_of
+from coterie._cluster.recipes.pickling.shapes import ShapeError, Unconverted
 from coterie.exceptions import StoppedError
 
 

@@ -18,9 +18,8 @@ from enum import Enum
 from types import BuiltinFunctionType, FunctionType, SimpleNamespace
 from typing import Any, Final, Generic, NoReturn
 
-from coterie._base.inspection.objects import stored_attributes
+from coterie._base.inspection.objects import slots_of, stored_attributes
 from coterie._base.inspection.origins import is_user_code
-from coterie._cluster.recipes.pickling.shapes import slots_of
 
 CONTAINERS: Final = (list, dict, set, deque, bytearray)
 #: The instances of these classes cannot be given another class, so they are built anew.

@@ -7,7 +7,6 @@ distinguish fields from other attributes. So `pickles` stores the shape of each 
 from __future__ import annotations
 
 import copy
-import copyreg
 import dataclasses
 import functools
 import gc
@@ -19,6 +18,8 @@ import zlib
 from collections.abc import Callable, Iterable
 from enum import Enum, EnumType, Flag
 from typing import Any, ClassVar, Self
+
+from coterie._base.inspection.objects import slots_of
 
 #: A shape describes how a class pickles its instances. Its first item is the format, such as "dict" or
 #: "slots", and the rest are the field names. An enum has a checksum of its members instead of field names.
@@ -96,11 +97,6 @@ def _validated(kind: Any, state: dict[str, object], name: str) -> object:
     except Exception as error:
         raise ShapeError(f"the new field {name!r} of {kind.__name__} cannot be validated: {error}") from error
     return vars(model)[name]
-
-
-def slots_of(kind: type) -> list[str]:
-    """Return the names of the slots of a class and its bases."""
-    return copyreg._slotnames(kind)  # type: ignore[attr-defined, no-any-return]  # noqa: SLF001 - pickle uses this private function too
 
 
 def reduced_by_name(member: Enum) -> object:

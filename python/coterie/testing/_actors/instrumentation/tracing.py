@@ -18,10 +18,11 @@ from types import CodeType, FrameType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 from coterie._base.inspection.bytecode import global_names
+from coterie._base.inspection.frames import callers
 from coterie._base.inspection.objects import read_namespace
 from coterie.testing._actors.instrumentation.effects import Effects
 from coterie.testing._actors.instrumentation.real_locks import RealLocks, names_held_lock
-from coterie.testing._actors.simulator.events import Site, callers, is_written_by_user
+from coterie.testing._actors.simulator.events import Site, is_written_by_user
 from coterie.testing._actors.simulator.objects import attribute_of, contents_of, is_a, is_users
 from coterie.testing._actors.simulator.plans import Step
 from coterie.testing._actors.simulator.scheduler import Process, Thread

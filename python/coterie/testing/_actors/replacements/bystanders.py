@@ -10,7 +10,8 @@ from types import CodeType, FrameType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 from coterie._base.inspection.bytecode import global_names
-from coterie.testing._actors.simulator.events import callers, origin_of
+from coterie._base.inspection.frames import callers
+from coterie.testing._actors.simulator.events import origin_of
 from coterie.testing._actors.simulator.objects import attribute_of, contents_of, is_a, is_users
 
 _OBJECTS_MAX = 10_000

@@ -14,6 +14,7 @@ from types import CoroutineType
 from typing import Any, TypeVar
 
 from coterie._base import simulated
+from coterie._base.inspection.objects import read_namespace
 from coterie._cluster.client.connections import refuse_pickling
 from coterie._cluster.connect.interface_sync import Client
 from coterie._cluster.connect.urls import SIMULATED
@@ -123,7 +124,7 @@ class ClientProcess(Process):
 
 def is_simulated(client: object) -> bool:
     """Return whether a client belongs to a simulation."""
-    return _FORWARDING in object.__getattribute__(client, "__dict__")
+    return _FORWARDING in read_namespace(client)
 
 
 def own_client(client: object) -> object:

@@ -7,9 +7,10 @@ import sys
 from types import FrameType
 from typing import Any
 
+from coterie._base.inspection.frames import callers
 from coterie.testing._actors.replacements.databases.statements import SHARED_CONNECTION
 from coterie.testing._actors.replacements.outside import Outside
-from coterie.testing._actors.simulator.events import callers, site_of
+from coterie.testing._actors.simulator.events import site_of
 from coterie.testing._actors.simulator.simulation import current
 from coterie.testing._runner import Reason
 

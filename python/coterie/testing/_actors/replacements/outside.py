@@ -20,10 +20,11 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from coterie._base import simulated
+from coterie._base.inspection.frames import callers
 from coterie.testing._actors.replacements.bystanders import bystanders, other_stacks, reach_of
 from coterie.testing._actors.replacements.imports import importing
 from coterie.testing._actors.replacements.patches import replacing
-from coterie.testing._actors.simulator.events import Site, callers, place_of, site_of
+from coterie.testing._actors.simulator.events import Site, place_of, site_of
 from coterie.testing._actors.simulator.objects import is_a
 from coterie.testing._actors.simulator.simulation import current
 from coterie.testing._runner import UnfitTestError

@@ -7,7 +7,8 @@ import inspect
 import re
 from types import FrameType
 
-from coterie.testing._actors.simulator.events import Site, callers, site_of
+from coterie._base.inspection.frames import callers
+from coterie.testing._actors.simulator.events import Site, site_of
 from coterie.testing._actors.simulator.simulation import current
 
 _SQL_TOKEN = re.compile(

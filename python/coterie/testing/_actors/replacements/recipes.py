@@ -9,6 +9,7 @@ from importlib import import_module
 from operator import methodcaller
 from typing import Any, NamedTuple
 
+from coterie._base.inspection.objects import read_namespace
 from coterie._cluster.recipes.followers_async import Source
 
 
@@ -145,5 +146,5 @@ def is_asynchronous(recipe: object) -> bool:
 
 def is_held(recipe: Any) -> bool:
     """Return whether an object is a lease, or a lock or an election that its process has won."""
-    attributes = object.__getattribute__(recipe, "__dict__")
+    attributes = read_namespace(recipe)
     return "_hold" in attributes or ("_holds" in attributes and attributes["_holds"].of(None) is not None)

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from coterie._base.inspection.frames import callers
 from coterie._cluster.client.cores import PRESENT
 from coterie._cluster.client.keys import encoded
 from coterie._cluster.recipes.queues.backlog import StoredItem
@@ -20,7 +21,6 @@ from coterie.testing._actors.simulator.events import (
     Effect,
     Event,
     Site,
-    callers,
     origin_of,
     place_of,
     site_of,

@@ -5,12 +5,12 @@ from __future__ import annotations
 import functools
 import os
 import sys
-from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType
 from typing import Literal, NamedTuple
 
+from coterie._base.inspection.frames import callers
 from coterie._base.inspection.origins import is_from_index
 from coterie.testing import _options
 
@@ -109,13 +109,6 @@ def is_written_by_user(frame: FrameType) -> bool:
 def place_of(site: Site | None) -> str:
     """Return a file and a line."""
     return f"{_options.shown(site.file)}:{site.line}" if site else ""
-
-
-def callers(frame: FrameType | None) -> Iterator[FrameType]:
-    """Yield a frame and its callers."""
-    while frame is not None:
-        yield frame
-        frame = frame.f_back
 
 
 def site_of(frame: FrameType | None) -> Site | None:

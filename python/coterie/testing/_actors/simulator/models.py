@@ -7,7 +7,7 @@ from collections.abc import Collection
 from types import FrameType
 from typing import Any
 
-from coterie.testing._actors.simulator.events import callers
+from coterie._base.inspection.frames import callers
 from coterie.testing._actors.simulator.objects import is_a
 
 

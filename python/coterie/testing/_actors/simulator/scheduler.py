@@ -16,6 +16,7 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from coterie import _coterie
+from coterie._base.inspection.frames import callers
 
 if TYPE_CHECKING:
     import asyncio
@@ -383,6 +384,4 @@ def frame_of(thread: Thread) -> FrameType | None:
 
 def is_debugged(frame: FrameType | None) -> bool:
     """Return whether a frame belongs to a debugger, or is called by one."""
-    while frame is not None and frame.f_globals.get("__name__", "").partition(".")[0] not in _DEBUGGERS:
-        frame = frame.f_back
-    return frame is not None
+    return any(each.f_globals.get("__name__", "").partition(".")[0] in _DEBUGGERS for each in callers(frame))
