@@ -187,8 +187,23 @@ def test_a_call_is_a_coroutine_for_asyncio():
         (canceled := asyncio.ensure_future(hits.value)).cancel()
         await asyncio.wait([canceled])
         assert canceled.cancelled()
+        assert "done" in repr(task)
+        assert "cancelled" in repr(canceled)
 
     in_loop(test)
+
+
+def test_the_task_of_a_call_has_a_repr_before_its_loop_runs():
+    with asyncio.Runner() as runner:
+        client = coterie.aio.connect("memory:", timeout=30)
+        loop = runner.get_loop()
+        hits = loop.run_until_complete(client.counter("hits"))
+        task = loop.create_task(hits.add())
+        assert "pending" in repr(task)
+        with pytest.raises(TypeError, match="write `await`"):
+            bool(hits.value)
+        assert loop.run_until_complete(task) == 1
+        loop.run_until_complete(client.close())
 
 
 @pytest.mark.parametrize("factory", [dict, Door])

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Coroutine, Generator
+from collections.abc import Callable, Coroutine, Generator
 from types import CoroutineType
 from typing import Any, NoReturn
 
@@ -13,19 +12,24 @@ from coterie._cluster.recipes.objects.methods import OPERATORS
 class Pending(Coroutine[Any, Any, Any]):
     """A coroutine that raises when it is used as a value. A plain one is true, unequal to everything, and printable."""
 
-    __slots__ = ("__weakref__", "_coroutine", "_name")
+    __slots__ = ("__weakref__", "_coroutine", "_find_loop", "_is_task_started", "_name")
 
-    def __init__(self, coroutine: Coroutine[Any, Any, Any], name: str) -> None:
+    def __init__(self, coroutine: Coroutine[Any, Any, Any], name: str, find_loop: Callable[[], Any]) -> None:
         self._coroutine = coroutine
         self._name = name
+        self._find_loop = find_loop
+        # A task calls `send` or `throw`, whereas `await` does not.
+        self._is_task_started = False
 
     def __await__(self) -> Generator[Any, None, Any]:
         return self._coroutine.__await__()
 
     def send(self, value: Any) -> Any:
+        self._is_task_started = True
         return self._coroutine.send(value)
 
     def throw(self, *error: Any) -> Any:
+        self._is_task_started = True
         return self._coroutine.throw(*error)
 
     def close(self) -> None:
@@ -46,9 +50,18 @@ class Pending(Coroutine[Any, Any, Any]):
 
     def __bool__(self) -> bool:
         # The repr of a task tests its coroutine for truth, even before the task has started.
-        if sys._getframe(1).f_globals.get("__name__") != "asyncio.base_tasks":  # noqa: SLF001 - documented
+        if not (self._is_task_started or self._is_scheduled()):
             self._refuse()
         return True
+
+    def _is_scheduled(self) -> bool:
+        import asyncio  # the threaded client does not need it
+
+        try:
+            tasks = asyncio.all_tasks(self._find_loop())
+        except RuntimeError:  # the object is not open yet, and no loop runs
+            return False
+        return any(task.get_coro() is self for task in tasks)
 
     def _message(self) -> str:
         return f"{self._name} of a shared object asks the cluster, so write `await` before you use its result"

@@ -122,12 +122,16 @@ class Proxy:
                 )
             return dispatch(name, args, named)
         if outdated or not self._is_attached:
-            return Pending(self._update_and_call(outdated, name, args, named), name)
-        return Pending(dispatch(name, args, named), name)
+            return Pending(self._update_and_call(outdated, name, args, named), name, self._find_loop)
+        return Pending(dispatch(name, args, named), name, self._find_loop)
 
     def _awaitable(self, result: Any, name: str) -> Any:
         """Return the result of a method that waits. In the asyncio client, that is a coroutine."""
-        return result if self._operators_wait else Pending(result, name)
+        return result if self._operators_wait else Pending(result, name, self._find_loop)
+
+    def _find_loop(self) -> object:
+        """Return the event loop of the client; None if the object is not open."""
+        return getattr(self._follower.core, "loop", None) if self._is_attached else None
 
     def _dispatch(self, name: str, args: Arguments, named: Keywords) -> Any:
         """Call a method with the contents of the shared objects among the arguments."""
