@@ -175,6 +175,14 @@ def test_an_unknown_length_is_computed_when_it_is_needed(program):
     assert_same(program(selected(MATRIX), da), program(MATRIX, np))
 
 
+def test_dask_computes_operands_of_unknown_length_together():
+    drawn = selected(MATRIX).map_blocks(
+        lambda block: np.random.default_rng().random(block.shape), meta=MATRIX
+    )
+    x = da.asarray(drawn)
+    assert not dask.array.map_blocks(np.subtract, x, x * 1).compute().any()
+
+
 def test_an_unknown_length_is_not_computed_before_it_is_needed():
     reads = []
     x = selected(INTEGERS).map_blocks(lambda block: reads.append(1) or block, meta=INTEGERS[:0])

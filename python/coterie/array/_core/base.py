@@ -55,7 +55,12 @@ def from_node(node: ArrayNode, chunks: Sequence[Shape], dtype: DTypeLike | None)
 
 
 def is_called_by_program() -> bool:
-    """Whether the running function was called from outside Coterie and Dask."""
+    """Whether the running function was called from outside Coterie and Dask.
+
+    Programs and xarray expect `shape` to compute the unknown length of an input from Dask. Dask reads the same attribute
+    of each operand while it builds a graph, and must get nan: operands that share a random step are right only if they
+    are computed together.
+    """
     caller = sys._getframe(1).f_back  # noqa: SLF001 - documented by Python
     module = "" if caller is None else caller.f_globals.get("__name__") or ""
     return not module.startswith(("coterie.", "dask.", "distributed."))
