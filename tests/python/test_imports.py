@@ -1,4 +1,7 @@
-"""The modules of the package import each other in one direction, as the tables in `coterie/__init__.py` show."""
+"""The modules of the package import each other in one direction, as the tables in `coterie/__init__.py` show.
+
+Only those in `INSPECTORS` examine the code, the frames or the heap of a program.
+"""
 
 from __future__ import annotations
 
@@ -145,3 +148,193 @@ def test_each_part_of_arrays_imports_only_those_that_follow_it_in_the_docstring(
         if layer_of(other) in layers[: layers.index(layer_of(module))]
     ]
     assert not upwards
+
+
+# The modules and attributes that examine a program, by what they look at.
+TOOLS = {
+    "bytecode": {
+        "dis",
+        "opcode",
+        "co_code",
+        "coterie._base.inspection.bytecode",
+        "coterie._base.inspection.imports",
+    },
+    "source": {
+        "ast",
+        "symtable",
+        "getsource",
+        "getsourcelines",
+        "findsource",
+        "coterie._base.inspection.sources",
+    },
+    "heap": {"gc", "getrefcount"},
+    "frames": {"_getframe", "_getframemodulename", "_current_frames", "currentframe", "f_back"}
+    | {"inspect.stack", "getouterframes", "walk_stack", "extract_stack", "format_stack", "print_stack"}
+    | {"coterie._base.inspection.frames"},
+}
+# The files that may use them, for what, and why. Whether a program is safe is no reason: design the fault away.
+INSPECTORS = {
+    "__main__.py": ("heap", "Pauses the collector, for a fast start."),
+    "_base/fork_hooks.py": ("heap", "Pauses the collector during a fork."),
+    "_base/inspection/bytecode.py": ("bytecode", "The one reader of a function's names and outline."),
+    "_base/inspection/frames.py": ("frames", "The one walk of a stack."),
+    "_base/inspection/imports.py": ("bytecode", "The one scanner of imports."),
+    "_base/inspection/sources.py": ("source", "The one reader of source files."),
+    "_base/warning.py": ("frames", "A warning names the user's line."),
+    "_cluster/recipes/caches/names.py": ("bytecode", "Only its code tells a cached lambda from another."),
+    "_cluster/recipes/objects/fingerprints.py": (
+        "bytecode",
+        "The calls that earlier releases stored have fingerprints of code.",
+    ),
+    "_cluster/recipes/objects/imports.py": (
+        "bytecode",
+        "These fingerprints leave out the constants that code mutates.",
+    ),
+    "_cluster/recipes/pickling/shapes.py": ("heap", "Collects the values that a migration has dropped."),
+    "_distributed/dask.py": ("source", "Sends a plugin as text, because the scheduler may lack Coterie."),
+    "_distributed/imports.py": ("source", "A worker's module may differ from the program's in comments."),
+    "_distributed/modules.py": (
+        "bytecode source",
+        "Finds the modules to send, and notices edits since their import.",
+    ),
+    "_distributed/pool_chunks.py": ("heap", "Collects the globals of a closed pool."),
+    "_pool/forks.py": (
+        "frames",
+        "Counts the threads that run Python, also those that `threading` does not know.",
+    ),
+    "_pool/notebook/changes.py": ("bytecode", "A call carries only the globals that its function reads."),
+    "_pool/read_ahead.py": ("heap", "Estimates the size of a result from its parts."),
+    "_pool/template.py": ("heap", "Freezes the heap, so that forks share its pages."),
+    "_serialization/conflicts.py": (
+        "bytecode",
+        "Finds the globals that functions read both from a copy and by name.",
+    ),
+    "_serialization/introspection.py": ("bytecode", "Finds the globals that a function reads and assigns."),
+    "_serialization/script.py": (
+        "frames heap source",
+        "Finds what a spawned worker's import of the script defines.",
+    ),
+    "_serialization/settings/watches.py": ("heap", "Lists the items of many containers in one call."),
+    "array/_core/base.py": (
+        "frames",
+        "`shape` computes an unknown length for programs and xarray, but must not for Dask.",
+    ),
+    "array/_core/tracing.py": (
+        "bytecode",
+        "Only a function without side effects may be traced instead of called.",
+    ),
+    "array/_dask/disguise.py": (
+        "frames",
+        "Dask's conversions must see the real class, and all others Dask's.",
+    ),
+    "joblib.py": ("frames", "An installed package that uses the backend counts as the program."),
+    "sim/_world.py": ("source", "Reads a literal that is typed into the player."),
+    "tasks/_api.py": ("frames", "Workers import the module that has created the tasks."),
+    "tasks/_cells.py": ("frames", "A cell that runs again replaces its tasks."),
+    "tasks/_exceptions.py": ("frames", "Builds a traceback for log handlers."),
+    "tasks/_stacks.py": ("frames", "Shows where a job was when its time ran out."),
+    "testing/_actors/instrumentation/accesses.py": ("source", "Finds the objects that a statement uses."),
+    "testing/_actors/instrumentation/effects.py": ("source", "Finds the statements that have effects."),
+    "testing/_actors/instrumentation/real_locks.py": ("source", "Finds the blocks that hold a real lock."),
+    "testing/_actors/instrumentation/tracing.py": (
+        "bytecode frames source",
+        "Finds where the user's code can be interrupted.",
+    ),
+    "testing/_actors/instrumentation/values.py": ("source", "A report shows the values that statements use."),
+    "testing/_actors/readings.py": (
+        "frames source",
+        "Finds the variables in which a test sees its actors' work.",
+    ),
+    "testing/_actors/replacements/bystanders.py": (
+        "bytecode frames",
+        "Finds what the threads from before a test can reach.",
+    ),
+    "testing/_actors/replacements/databases/statements.py": (
+        "frames",
+        "The callers of a database can be interrupted.",
+    ),
+    "testing/_actors/replacements/escapes.py": (
+        "frames",
+        "The sockets of `socketpair` do not leave the simulation.",
+    ),
+    "testing/_actors/replacements/module_state.py": (
+        "frames",
+        "Only the user's own asyncio locks are replaced.",
+    ),
+    "testing/_actors/replacements/outside.py": (
+        "frames",
+        "Tells an event loop's wake-up from other use of a socket.",
+    ),
+    "testing/_actors/replacements/patches.py": ("frames", "A framework's `sleep(0)` is no step."),
+    "testing/_actors/replacements/real_clocks.py": (
+        "frames",
+        "A report names the code that reads a real clock.",
+    ),
+    "testing/_actors/reports/report.py": ("frames", "A report says where each thread waits."),
+    "testing/_actors/runs.py": (
+        "heap",
+        "Finds the clients from before a test, and keeps finalizers out of a run.",
+    ),
+    "testing/_actors/simulator/events.py": ("frames", "Each event has the user's line."),
+    "testing/_actors/simulator/models.py": (
+        "frames",
+        "Code that a test has named as atomic is not interrupted.",
+    ),
+    "testing/_actors/simulator/monitoring.py": (
+        "bytecode frames",
+        "Receives the lines and calls of the user's code.",
+    ),
+    "testing/_actors/simulator/scheduler.py": ("frames", "Tells a stuck thread from one in a debugger."),
+    "testing/_actors/simulator/simulation.py": (
+        "frames",
+        "The user's functions on the stack of a request can be interrupted.",
+    ),
+    "testing/_actors/simulator/statements.py": (
+        "bytecode source",
+        "Divides the user's functions into statements.",
+    ),
+    "textbook/_experiments.py": ("source", "Reads the literals of a table."),
+    "textbook/_memory.py": ("heap", "Drops the states of unused nodes that have no weak references."),
+}
+
+
+def tools_in(tree: ast.Module) -> set[str]:
+    """The keys of `TOOLS` that a module uses."""
+    names = set()
+    for node in ast.walk(tree):
+        match node:
+            case ast.Import(aliases):
+                names |= {alias.name for alias in aliases}
+            case ast.ImportFrom(module, aliases):
+                names |= {
+                    module,
+                    *(name for each in aliases for name in (each.name, f"{module}.{each.name}")),
+                }
+            case ast.Attribute(owner, name):
+                names |= {name, f"{getattr(owner, 'id', '')}.{name}"}
+    return {kind for kind, tools in TOOLS.items() if tools & names}
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_exactly_the_listed_files_inspect_a_program() -> None:
+    used = {MODULES[name].relative_to(SOURCES).as_posix(): tools_in(tree) for name, tree in parse_modules()}
+    listed = {file: set(kinds.split()) for file, (kinds, _) in INSPECTORS.items()}
+    assert {file: kinds for file, kinds in used.items() if kinds} == listed
+
+
+@pytest.mark.parametrize(
+    ("source", "expected"),
+    [
+        ("def f():\n    import dis as d", {"bytecode"}),
+        ("from ast import parse", {"source"}),
+        ("from sys import getrefcount", {"heap"}),
+        ("inspect.stack(); gc = 1", {"frames"}),
+        ("from inspect import stack", {"frames"}),
+        ("error.__traceback__.tb_frame.f_back", {"frames"}),
+        ("from coterie._base.inspection import frames", {"frames"}),
+        ("np.stack([]); 'import gc'", set()),
+    ],
+)
+def test_the_guard_sees_each_way_to_inspect(source: str, expected: set[str]) -> None:
+    assert tools_in(ast.parse(source)) == expected

@@ -24,7 +24,7 @@ from coterie.testing._actors.replacements.clients import ClientProcess, own_clie
 from coterie.testing._actors.replacements.databases.resets import Resets
 from coterie.testing._actors.reports.playing import player_of
 from coterie.testing._actors.reports.report import rows_of
-from coterie.testing._actors.simulator.events import Effect, site_of
+from coterie.testing._actors.simulator.events import Effect, current_site
 from coterie.testing._actors.simulator.scheduler import NEVER, SECOND, Thread, nanoseconds
 from coterie.testing._actors.simulator.simulation import (
     Simulation,
@@ -216,7 +216,7 @@ class Actor:
 
     def _note(self, text: str, effect: Effect) -> None:
         """Record a fault that the test has caused."""
-        self._simulation.record(self.name, "fault at", site_of(inspect.currentframe()), text, effect)
+        self._simulation.record(self.name, "fault at", current_site(), text, effect)
         # An actor may have struck itself.
         if (thread := current.thread) is not None and thread.process.host:
             self._simulation.scheduler.offer_turn(thread)
@@ -457,7 +457,7 @@ class ActorWorld:
             )
         simulation.is_disturbed = True
         for process, hold in holds:
-            simulation.record(process.name, "fault at", site_of(inspect.currentframe()), f"LOSES {name!r}")
+            simulation.record(process.name, "fault at", current_site(), f"LOSES {name!r}")
             simulation.scheduler.cluster.end_lease(hold.lease)
 
     def heal(self) -> None:

@@ -24,7 +24,7 @@ from coterie._base.inspection.frames import callers
 from coterie.testing._actors.replacements.bystanders import bystanders, other_stacks, reach_of
 from coterie.testing._actors.replacements.imports import importing
 from coterie.testing._actors.replacements.patches import replacing
-from coterie.testing._actors.simulator.events import Site, place_of, site_of
+from coterie.testing._actors.simulator.events import Site, current_site, place_of, site_of
 from coterie.testing._actors.simulator.objects import is_a
 from coterie.testing._actors.simulator.simulation import current
 from coterie.testing._runner import UnfitTestError
@@ -154,7 +154,7 @@ class Outside:
             if current.thread is not None and type(vars(condition)["_lock"]) in _REAL_LOCKS:
                 has_real_waiter = any(type(it) in _REAL_LOCKS for it in vars(condition)["_waiters"])
                 if has_real_waiter or not self.signal:
-                    self.note_signal(site_of(inspect.currentframe()), wakes_thread=has_real_waiter)
+                    self.note_signal(current_site(), wakes_thread=has_real_waiter)
             real(condition, n)
 
         return notify

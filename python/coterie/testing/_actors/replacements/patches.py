@@ -11,7 +11,6 @@ import asyncio
 import concurrent.futures.thread  # noqa: F401 - its global lock must exist before locks are replaced
 import contextlib
 import functools
-import inspect
 import os
 import queue
 import random
@@ -30,7 +29,7 @@ from coterie._base.borrowed import stdlib
 from coterie._base.system import loops, trees
 from coterie.exceptions import ConfigError
 from coterie.testing._actors.replacements import clocks
-from coterie.testing._actors.simulator.events import origin_of, site_of
+from coterie.testing._actors.simulator.events import current_site, origin_of
 from coterie.testing._actors.simulator.scheduler import SECOND, Thread, nanoseconds
 from coterie.testing._actors.simulator.simulation import before_lock, current
 
@@ -203,7 +202,7 @@ async def let_other_tasks_run() -> None:
     """Wait, if a fault holds the calling asyncio task back."""
     if (thread := current.thread) is None or current.simulation.tracer is None:
         return
-    delay = current.simulation.delay_of_answer(thread, site_of(inspect.currentframe()))
+    delay = current.simulation.delay_of_answer(thread, current_site())
     if delay is not None:
         future = asyncio.get_running_loop().create_future()
         delay(functools.partial(_wake, future))

@@ -111,6 +111,11 @@ def place_of(site: Site | None) -> str:
     return f"{_options.shown(site.file)}:{site.line}" if site else ""
 
 
+def current_site() -> Site | None:
+    """Return the innermost line of the user's code that has led to this call."""
+    return site_of(sys._getframe(1))  # noqa: SLF001 - documented, despite its name
+
+
 def site_of(frame: FrameType | None) -> Site | None:
     """Return the innermost line of the user's code that leads to a frame."""
     for caller in callers(frame):

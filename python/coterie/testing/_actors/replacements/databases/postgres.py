@@ -21,7 +21,7 @@ from coterie.testing._actors.replacements.databases.sessions import (
     connector_like,
 )
 from coterie.testing._actors.replacements.patches import Replacement, let_other_tasks_run, replacing
-from coterie.testing._actors.simulator.events import Event, site_of
+from coterie.testing._actors.simulator.events import Event, current_site
 from coterie.testing._actors.simulator.scheduler import NEVER, Ended, Process
 from coterie.testing._actors.simulator.simulation import Simulation, current, really
 from coterie.testing._runner import UnfitTestError
@@ -217,9 +217,7 @@ class _Adapter:
         if current.simulation.scheduler.is_over and not sql.startswith("ROLLBACK"):
             raise Ended  # a `finally` block of a process that has crashed must not write
         if thread.process.host and not self._takes_part(connection):
-            current.simulation.note_escape(
-                site_of(inspect.currentframe()), statements.SHARED_CONNECTION, "shared-connection"
-            )
+            current.simulation.note_escape(current_site(), statements.SHARED_CONNECTION, "shared-connection")
         key = id(connection)
         self._events[key] = (
             statements.begin(thread, sql, parameters) if self._takes_part(connection) else None

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import inspect
 import re
 import sqlite3
 import weakref
@@ -15,7 +14,7 @@ from coterie.testing._actors.replacements import real_clocks
 from coterie.testing._actors.replacements.databases import statements
 from coterie.testing._actors.replacements.databases.sqlite_locks import Locks, note_end, wait_for_lock
 from coterie.testing._actors.replacements.patches import RealOrSimulated, Replacement, uses_of
-from coterie.testing._actors.simulator.events import Event, site_of
+from coterie.testing._actors.simulator.events import Event, current_site
 from coterie.testing._actors.simulator.scheduler import NEVER, Ended, Process
 from coterie.testing._actors.simulator.simulation import Simulation, current
 
@@ -290,9 +289,7 @@ class _Connection(sqlite3.Connection):
         if thread.process.host and self._opener.host and not is_effect:
             real_clocks.note_statement(sql, parameters)
         if thread.process.host and not self._opener.host:
-            simulation.note_escape(
-                site_of(inspect.currentframe()), statements.SHARED_CONNECTION, "shared-connection"
-            )
+            simulation.note_escape(current_site(), statements.SHARED_CONNECTION, "shared-connection")
         if self._user is not thread.process and self._opener.host:
             self._user = thread.process
             thread.process.resources.callback(_roll_back, weakref.ref(self), thread.process, simulation)
