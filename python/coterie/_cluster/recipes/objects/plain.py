@@ -5,20 +5,15 @@ Reading it runs no code, unlike pickle.
 
 from __future__ import annotations
 
+import functools
 import json
 from collections import deque
-from collections.abc import Callable, Container
+from collections.abc import Container
 from typing import Any
 
+from coterie._base.tags import COLLECTIONS, Readers, untag
+
 _AS_IT_IS = (type(None), bool, int, float, str)
-# A value that JSON cannot represent becomes an object with a single key: a dollar sign and one of these names.
-_MAKERS: dict[str, Callable[[Any], object]] = {
-    "$tuple": tuple,
-    "$set": set,
-    "$frozenset": frozenset,
-    "$bytes": bytes.fromhex,
-    "$dict": dict,
-}
 
 
 def dumps(value: object, kind: type) -> bytes:
@@ -35,7 +30,15 @@ def dumps_state(state: object, kind: type) -> bytes:
 def loads(data: bytes, kind: type) -> object:
     """Return the value for its JSON."""
     shared: dict[int, object] = {}
-    return json.loads(data, object_hook=lambda members: _decoded(members, kind, shared))
+    readers: Readers = {
+        **COLLECTIONS,
+        "bytes": bytes.fromhex,
+        "dict": dict,
+        "shared": lambda pair: shared.setdefault(*pair),
+        "same": shared.__getitem__,
+        "object": functools.partial(_create_instance, kind),
+    }
+    return json.loads(data, object_hook=functools.partial(untag, "$", readers))
 
 
 class _Encoder:
@@ -83,16 +86,7 @@ class _Encoder:
         return {"$dict": [[self.encoded(key), self.encoded(each)] for key, each in items.items()]}
 
 
-def _decoded(members: dict[str, Any], kind: type, shared: dict[int, object]) -> object:
-    name = next(iter(members)) if len(members) == 1 else ""
-    if name in _MAKERS:
-        return _MAKERS[name](members[name])
-    if name == "$shared":
-        return shared.setdefault(*members[name])
-    if name == "$same":
-        return shared[members[name]]
-    if name != "$object":
-        return members
+def _create_instance(kind: type, attributes: dict[str, object]) -> object:
     instance = kind.__new__(kind)  # type: ignore[call-overload] # like pickle, this accepts any class
-    (instance if isinstance(instance, dict) else vars(instance)).update(members[name])
+    (instance if isinstance(instance, dict) else vars(instance)).update(attributes)
     return instance
