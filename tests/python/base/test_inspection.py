@@ -5,7 +5,8 @@ from types import ModuleType
 import pytest
 
 from coterie._base.inspection.bytecode import global_names, operand_names
-from coterie._base.inspection.objects import read_namespace, stored_attributes
+from coterie._base.inspection.imports import find_imports
+from coterie._base.inspection.objects import read_closure, read_namespace, stored_attributes
 from coterie._base.inspection.origins import is_from_index, is_in_packages_directory, is_user_code
 from coterie._base.inspection.sources import syntax_tree
 
@@ -67,3 +68,19 @@ def test_names_include_those_of_nested_functions():
 
 def test_a_file_that_is_no_longer_python_has_an_empty_tree():
     assert syntax_tree("def f(:").body == []
+
+
+def test_imports_are_found_in_the_order_on_which_stored_fingerprints_depend():
+    source = "import a.b\nfrom ... import beyond\ndef f():\n from .c import d, e"
+    names = find_imports(compile(source, "<test>", "exec"), "shop")
+    assert names == ["shop", "shop.c", "shop.c.d", "shop.c.e", "a", "a.b"]
+
+
+def test_a_closure_lacks_the_variables_that_have_no_value_yet():
+    def function():
+        return early, late
+
+    early = 1
+    assert read_closure(function) == {"early": 1}
+    late = 2
+    assert read_closure(function) == {"early": 1, "late": 2}
