@@ -39,7 +39,7 @@ import coterie
 import coterie.array as da
 from coterie import aio, bag, check, joblib, ml, raft, ring, sim, textbook
 from coterie.client import Client, Steps, WorkItem, reads
-from coterie.tasks import Postpone, Tasks
+from coterie.tasks import Fail, Postpone, Tasks
 
 CENTURY = 100 * 365 * 86_400
 # A shared object gets a snapshot after 256 calls, so this many leave a snapshot and some later calls.
@@ -588,7 +588,7 @@ def sample(kind: type, name: str) -> str | None:
         return f"{name}(30)"
     if kind is coterie.UndeliveredDecisionError:
         return f"{name}('message', committed=False, participants=['a'])"
-    if issubclass(kind, Warning):
+    if kind is Fail or issubclass(kind, Warning):
         return f"{name}('message')"
     if issubclass(kind, BaseException):
         _, *fields = (field for field in inspect.signature(kind).parameters if field != "fields")
