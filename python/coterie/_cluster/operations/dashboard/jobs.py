@@ -73,7 +73,8 @@ def _arguments(item: StoredItem) -> str:
         case {"args": list(args), "kwargs": dict(kwargs)}:
             words = [*map(_json_text, args), *(f"{name}={_json_text(it)}" for name, it in kwargs.items())]
             return shown_text(f"({', '.join(words)})", VALUE_MAX)
-    return shown(item.value, VALUE_MAX)
+        case _:
+            return shown(item.value, VALUE_MAX)
 
 
 def _numbers_in(progress: object) -> list[str]:

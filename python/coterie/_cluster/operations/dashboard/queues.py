@@ -120,7 +120,7 @@ class Queues(Reader):
         rows = []
         for name in sorted(names[:ROWS]):
             row = tasks[name]._asdict() | {"name": shown_text(name), "paused": keys.pause(name) in paused}
-            row["refusal"] = shown_text(row["refusal"], VALUE_MAX) if self._shows_values else ""
+            row["refusal"] = shown_text(tasks[name].refusal, VALUE_MAX) if self._shows_values else ""
             rows.append(row)
         return {"rows": rows, "count": len(names), "more": len(names) > ROWS}
 
@@ -148,7 +148,7 @@ class Queues(Reader):
         held = self._held(queue) if consumers else None
         rows = []
         for consumer in consumers:
-            row = _process(consumer) | {"queue": shown_text(queue.name), "running": None, "jobs": []}
+            row: Row = _process(consumer) | {"queue": shown_text(queue.name), "running": None, "jobs": []}
             if held is not None:
                 row["running"] = len(keys := held[consumer.id])
                 row["jobs"] = [*map(job_row, self._items(queue, consumer, keys[:EXAMPLES]))]
