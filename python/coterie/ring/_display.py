@@ -3,24 +3,19 @@
 from __future__ import annotations
 
 import binascii
-import colorsys
-import hashlib
 import math
-import re
 from collections import defaultdict
 from collections.abc import Sequence
 from itertools import groupby
 
 from coterie._base.tables import ROWS_MAX, label, table
+from coterie.ring._colors import node_colors
 
 #: The number of equal slices in which the circle is drawn. Each is narrower than a pixel.
 SLICES = 1000
 
 _GRAY = "#999999"
 _BAR_PIXELS = 100
-_GOLDEN_ANGLE = math.pi * (3 - math.sqrt(5))
-# A number or a single letter in a name, as in "cache-12", "10.0.0.5:80" and "node-b".
-_COUNTER = re.compile(r"[0-9]{1,9}|\b[A-Za-z]\b")
 
 
 def ring_html(title: str, nodes: Sequence[tuple[str, float, float]], owners: Sequence[int]) -> str:
@@ -33,7 +28,8 @@ def ring_html(title: str, nodes: Sequence[tuple[str, float, float]], owners: Seq
     if len(nodes) > ROWS_MAX:
         positions.sort(key=lambda position: -nodes[position][2])
         title += f": the {ROWS_MAX} largest shares"
-    colors = {position: _color(nodes[position][0]) for position in positions[:ROWS_MAX]}
+    listed = positions[:ROWS_MAX]
+    colors = dict(zip(listed, node_colors([nodes[position][0] for position in listed]), strict=True))
     entries = [(*nodes[position], color) for position, color in colors.items()]
     if others := [nodes[position] for position in positions[ROWS_MAX:]]:
         _, weights, shares = zip(*others, strict=True)
@@ -48,20 +44,6 @@ def ring_html(title: str, nodes: Sequence[tuple[str, float, float]], owners: Seq
         return legend
     parts = _circle([colors.get(owner, _GRAY) for owner in owners]), legend
     return "".join(f'<div style="display:inline-block;vertical-align:middle">{part}</div>' for part in parts)
-
-
-def _color(name: str) -> str:
-    """Return a color that depends only on the name, and is visible on light and dark backgrounds."""
-    # Each count turns the hue by the golden angle, which keeps the hues of a series of names far apart.
-    count = sum(int(part) if part.isdigit() else ord(part) for part in _COUNTER.findall(name))
-    hue = math.tau * _fraction("hue " + _COUNTER.sub("", name)) + count * _GOLDEN_ANGLE
-    luma = 0.36 + 0.38 * _fraction(f"luma {name}")
-    channels = colorsys.yiq_to_rgb(luma, 0.22 * math.cos(hue), 0.22 * math.sin(hue))
-    return "#" + bytes(round(255 * channel) for channel in channels).hex()
-
-
-def _fraction(text: str) -> float:
-    return int.from_bytes(hashlib.sha256(text.encode()).digest()) / 2**256
 
 
 def _percent(share: float) -> str:

@@ -353,6 +353,9 @@ class Ledger(Group, Uncopyable):
         """Draw the chain of each honest node. Equal blocks have equal colors."""
         chains = {self._names[it]: self._chain(it) for it in self._running() if it not in self._liars}
         heights = sorted({block.height for chain in chains.values() for block in chain})
+        # Each block turns the hue by the golden angle, so the rival blocks of one height are far apart.
+        blocks = sorted({(block.height, block.hash) for chain in chains.values() for block in chain})
+        hues = {digest: round(137.5 * count) % 360 for count, (_, digest) in enumerate(blocks)}
         left = 90
         wide = 150
         high = 64
@@ -373,7 +376,7 @@ class Ledger(Group, Uncopyable):
                     f'<text x="{x + 6}" y="{y + 15 + 14 * at}" fill="black">{escape(text)}</text>'
                     for at, text in enumerate(lines)
                 )
-                colour = f"hsl({int(block.hash[:4], 16) % 360},60%,80%)"
+                colour = f"hsl({hues[block.hash]},60%,80%)"
                 title = escape("\n".join([f"height {block.height}", block.hash, *block.entries]))
                 box = f'<rect x="{x}" y="{y}" width="{wide - 20}" height="48" rx="4" fill="{colour}"/>'
                 shapes.append(f"<g><title>{title}</title>{box}{texts}</g>")

@@ -8,6 +8,7 @@ import html
 import itertools
 import math
 import pickle
+import random
 import re
 import xml.etree.ElementTree as ET
 from typing import Any
@@ -15,7 +16,10 @@ from typing import Any
 import pytest
 
 from coterie.ring import Anchor, BoundedLoad, ConsistentHash, Jump, Ketama, Maglev, Rendezvous
+from support.colors import least_distance, rgb
 
+# About seven times the least difference that the eye notices.
+CLEAR = 0.14
 CIRCLES = [ConsistentHash, Ketama, BoundedLoad]
 KINDS = [*CIRCLES, Anchor, Jump, Maglev, Rendezvous]
 
@@ -72,22 +76,40 @@ def test_the_circle_has_the_color_of_a_keys_owner_at_its_hash() -> None:
         assert ring.get(key) in {circle[(position + step) % len(circle)] for step in (-1, 0, 1)}
 
 
+def distance(*pictures: dict[str, str]) -> float:
+    """The distance of the two closest colors in some pictures. A node that keeps its color counts once."""
+    return least_distance(rgb(color) for _, color in {it for picture in pictures for it in picture.items()})
+
+
 @pytest.mark.parametrize("kind", KINDS)
-def test_nodes_keep_their_distinct_colors_when_others_come_and_go(kind: Any) -> None:
+def test_twenty_nodes_have_different_colors_that_show_on_light_and_dark_pages(kind: Any) -> None:
     names = [f"node-{number}" for number in range(20)]
-    expected = colors(kind(names))
-    assert len(set(expected.values())) == 20
-    for some in (names[1:], names[::-3], names[7:8]):
-        assert colors(kind(some)).items() < expected.items()
-    crowded = colors(kind([*names, "another"]))
-    assert all(crowded.get(name, color) == color for name, color in expected.items())
+    before = colors(kind(names))
+    assert distance(before | {"light": "#ffffff", "dark": "#111111", "the others": "#999999"}) > 0.08
+    for color, page in itertools.product(before.values(), ["#ffffff", "#111111"]):
+        assert least_distance([rgb(color), rgb(page)]) > 0.18
+    assert colors(kind(names[1:])).items() < before.items()
 
 
-@pytest.mark.parametrize("pattern", ["cache-{}", "10.0.0.{}:6379", "localhost:700{}", "node-{:x}"])
-def test_a_short_series_of_names_has_clearly_different_colors(pattern: str) -> None:
-    ring = Rendezvous([pattern.format(number) for number in range(10, 14)])
-    channels = [bytes.fromhex(color[1:]) for color in colors(ring).values()]
-    assert min(itertools.starmap(math.dist, itertools.combinations(channels, 2))) > 50
+def test_any_ten_nodes_are_easy_to_tell_apart_whatever_was_shown_before() -> None:
+    rng = random.Random(1)
+    names = [f"10.0.{one}.{other}:80" for one in range(6) for other in range(6)]
+    assert distance(colors(Rendezvous(["10.0.1.2:80", "10.0.2.1:80", "10.0.0.3:80"]))) > CLEAR
+    for _ in range(30):
+        colors(Jump(rng.sample(names, rng.randint(1, 25))))
+        assert distance(colors(Jump(rng.sample(names, 10)))) > CLEAR
+
+
+@pytest.mark.parametrize(("leaving", "joining"), [(0, 1), (1, 0), (1, 1), (3, 0)])
+def test_the_nodes_keep_their_colors_and_a_new_one_looks_like_no_other(leaving: int, joining: int) -> None:
+    rng = random.Random(2)
+    names = [f"cache-{number}" for number in range(10)]
+    for number in range(10):
+        nodes = rng.sample(names, 10 - max(0, joining - leaving))
+        before = colors(Jump(nodes))
+        after = colors(Jump([f"new-{leaving}-{number}"] * joining + nodes[leaving:]))
+        assert all(after[name] == before[name] for name in nodes[leaving:])
+        assert distance(before, after) > CLEAR
 
 
 @pytest.mark.parametrize("count", [4, 20, 21, 30, 1000])

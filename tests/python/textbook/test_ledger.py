@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import colorsys
 import hashlib
 import struct
 from dataclasses import replace
@@ -15,6 +16,7 @@ import pytest
 import coterie
 from coterie import textbook
 from coterie.textbook import Ledger
+from support.colors import least_distance
 
 DOCS = Path(__file__).parents[3] / "docs"
 
@@ -48,6 +50,12 @@ def test_three_nodes_disagree_when_one_lies() -> None:
     ann, bob = ledger.blocks_of("Ann"), ledger.blocks_of("Bob")
     assert any(one != other for one, other in zip(ann, bob, strict=False))
     assert "Ann" in ledger._repr_svg_()
+    boxes = ET.fromstring(ledger._repr_svg_()).findall(".//{*}rect")
+    height = max(
+        int(box.attrib["x"]) for box in boxes if sum(it.get("x") == box.get("x") for it in boxes) > 1
+    )
+    hues = [int(box.attrib["fill"][4:].split(",")[0]) for box in boxes if box.get("x") == str(height)]
+    assert least_distance(colorsys.hls_to_rgb(hue / 360, 0.8, 0.6) for hue in hues) > 0.08
 
 
 def test_too_few_nodes_write_nothing_until_enough_run_again() -> None:
