@@ -13,6 +13,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 import nbformat
 import pytest
@@ -83,8 +84,10 @@ class Shown:
         if on:
             self.evaluate(f"root.querySelector({json.dumps(on)}).focus()")
         event = {"windowsVirtualKeyCode": KEYS.get(key) or ord(key.upper()), "modifiers": 8 if shift else 0}
-        for kind in ("keyDown", "keyUp"):
-            self.browser.call("Input.dispatchKeyEvent", type=kind, key=key, **event)
+        # Without its text, a key neither types nor activates a button.
+        text = {"Enter": "\r", " ": " "}.get(key, "")
+        self.browser.call("Input.dispatchKeyEvent", type="keyDown", key=key, text=text, **event)
+        self.browser.call("Input.dispatchKeyEvent", type="keyUp", key=key, **event)
 
     def go_to(self, sentence: str) -> None:
         """Press N from the start until a key event has these words."""
@@ -169,6 +172,49 @@ PLAYERS = {
         "ledger", actions=[(0, "lie", 4), (0.1, "request", 1, MARKUP)], seconds=0.5
     ),
 }
+
+
+@pytest.mark.parametrize("title", ["One event forward", "One event back", "The next event"])
+def test_space_plays_and_pauses_after_a_click_on_a_button(
+    browser: Browser, tmp_path: Path, title: str
+) -> None:
+    player = show(browser, partitioned(), tmp_path)
+    player.click(f"[title^='{title}']")
+    for text in ("Pause", "Play"):
+        player.press(" ", on=None)
+        assert player.text(".play") == text
+
+
+def test_enter_activates_a_button_and_space_a_checkbox(browser: Browser, tmp_path: Path) -> None:
+    player = show(browser, partitioned(), tmp_path)
+    player.press("Enter", on="[title^='One event forward']")
+    player.wait_for(".sentence", "n5 has not heard from a leader")
+    player.press(" ", on="[type=checkbox]")
+    assert (player.count(":checked[type=checkbox]"), player.text(".play")) == (1, "Play")
+    player.press(" ", on=".play")
+    assert player.text(".play") == "Pause"
+
+
+def test_a_live_player_names_the_receivers_and_leaves_space_to_its_text_field(
+    browser: Browser, tmp_path: Path
+) -> None:
+    world = sim.World(raft.Node, members=3, seed=7, record=True)
+    world.run(0.1)
+    widget = world.play(live=True)
+    # The widget's module runs without JupyterLab, and so without an answer to its actions.
+    state = json.dumps({name: getattr(widget, name) for name in ("_run", "_verbs", "_example")})
+    model = f"{{state: {state}, get(name) {{ return this.state[name] }}, on() {{}}}}"
+    module = json.dumps(f"data:text/javascript,{quote(str(widget._esm))}")
+    show(browser, talking(), tmp_path)
+    render = f"(it) => it.default.render({{model: {model}, el: document.body}}) && 'shown'"
+    assert browser.evaluate(f"import({module}).then({render}).catch(String)") == "shown"
+    live = Shown(browser, ".coterie-live")
+    live.go_to("starts an election")
+    drops = live.evaluate("[...root.querySelectorAll('.message[role=button]')].map((it) => it.ariaLabel)")
+    assert {"Drop RequestVote from n3 to n1", "Drop RequestVote from n3 to n2"} <= set(drops)
+    live.press(" ", on="[type=text]")
+    assert " " in live.evaluate("root.querySelector('[type=text]').value")
+    assert live.text(".play") == "Play"
 
 
 def test_a_saved_page_plays_by_mouse_and_keyboard(browser: Browser, tmp_path: Path) -> None:
@@ -305,7 +351,7 @@ def test_clicks_in_jupyterlab_disturb_a_run_and_become_code(lab: Browser) -> Non
     live.click(".card:nth-of-type(4) button")
     live.wait_for("pre", "world.request(3, raft.requests.Propose(commands=(b'hello',)))")
     live.go_to("is asked to append 'hello'")
-    live.click("[aria-label='Drop Append']:last-of-type")
+    live.click("[aria-label^='Drop Append from']:last-of-type")
     live.wait_for("pre", "sim.Drop(")
     live.press("End")
     live.click("[aria-label$='between n1 and n2']")

@@ -95,6 +95,7 @@ class Timeline {
 // The members in a circle, their links, and the messages in flight.
 class Stage {
   constructor(names, act) {
+    this.names = names;
     this.act = act;
     this.ruler = document.createElement("canvas").getContext("2d");
     const count = names.length;
@@ -243,7 +244,8 @@ class Stage {
     );
     this.taken.push({ x, y, width: 14, height: 14 });
     if (!lost && message.sent !== null) {
-      this.control(element, `Drop ${message.label}`, () => ({ verb: "drop", member: from, other: to, at: message.sent }));
+      const label = `Drop ${message.label} from ${this.names[from]} to ${this.names[to]}`;
+      this.control(element, label, () => ({ verb: "drop", member: from, other: to, at: message.sent }));
     }
     return { element, x, y, text: message.label, hasArrived: progress === 1 };
   }
@@ -377,7 +379,9 @@ class Player {
       html("label", {}, this.heartbeats, " Heartbeats"),
       this.clock,
     );
-    const attributes = { class: send ? "player live" : "player", tabindex: 0, onkeydown: (event) => this.press(event) };
+    // Firefox clicks a button when Space is released, even if the press was canceled.
+    const onkeyup = (event) => event.key === " " && event.target.tagName === "BUTTON" && event.preventDefault();
+    const attributes = { class: send ? "player live" : "player", tabindex: 0, onkeydown: (event) => this.press(event), onkeyup };
     this.element = html("div", attributes, controls, this.marks, this.slider, this.sentence, this.body, this.faults, this.note);
     (host.shadowRoot ?? host.attachShadow({ mode: "open" })).replaceChildren(html("style", {}, STYLE), this.element);
   }
@@ -429,7 +433,8 @@ class Player {
     if (isForNotebook(event) || !this.timeline) return;
     // JupyterLab would take plain keys for its own shortcuts, such as X, which cuts the cell.
     event.stopPropagation();
-    const isOwnKey = type === "text" || tagName === "SELECT" || (event.key === " " && (tagName === "BUTTON" || type === "checkbox"));
+    // Enter activates a button, but a checkbox has only Space.
+    const isOwnKey = type === "text" || tagName === "SELECT" || (event.key === " " && type === "checkbox");
     const handle = keys[event.key] ?? keys[event.key.toLowerCase()];
     if (isOwnKey || !handle) return;
     event.preventDefault();
