@@ -16,7 +16,7 @@ _LOCKS_HELP = """
 Prints one line for each client that holds or waits for a lock, a semaphore or an election, sorted by name and
 then in the order of the requests.
 
-The time is by the client's clock. Semaphores and elections have no host, process and time.
+The time is by the client's clock. Semaphores and elections have a host and a process, but no time.
 
 With --json, each client is one line with the fields name, kind, holds, token, host, pid and since (when it
 asked, in seconds since 1970). A name that is not UTF-8 appears as name_base64 instead.
@@ -57,10 +57,10 @@ def _print_lock(args: argparse.Namespace, info: LockInfo, state: str) -> None:
         print(json.dumps(json_fields({"name": info.name}) | fields))
         return
     columns = [escaped(info.name), info.kind, state, f"token {info.token}"]
-    if info.host is not None and info.since is not None:
-        host = escaped(os.fsencode(info.host))
-        since = datetime.fromtimestamp(info.since).astimezone()
-        columns += [host, f"process {info.pid}", f"asked at {since:%Y-%m-%d %H:%M:%S}"]
+    if info.host is not None:
+        columns += [escaped(os.fsencode(info.host)), f"process {info.pid}"]
+    if info.since is not None:
+        columns.append(f"asked at {datetime.fromtimestamp(info.since).astimezone():%Y-%m-%d %H:%M:%S}")
     print(*columns, sep="\t")
 
 

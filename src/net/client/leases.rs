@@ -64,6 +64,8 @@ struct ClientLease {
     trusted_until: Instant,
     renew_at: Instant,
     renewing: bool,
+    /// Whether the lease's [label](super::labels) was sent.
+    is_labeled: bool,
     /// The names of the locks that the lease holds or is waiting for.
     names: BTreeMap<Bytes, LeaseUse>,
 }
@@ -334,6 +336,13 @@ impl LeaseRenewer {
     /// Whether this client has the lease and does not know it to be lost. The clock is not checked.
     pub(super) fn contains(&self, lease: LeaseId) -> bool {
         locked(&self.state).leases.contains_key(&lease)
+    }
+
+    /// Records whether a lease's label was sent, and returns whether that is a change.
+    pub(super) fn set_labeled(&self, lease: LeaseId, is_labeled: bool) -> bool {
+        let mut state = locked(&self.state);
+        let lease = state.leases.get_mut(&lease);
+        lease.is_some_and(|lease| std::mem::replace(&mut lease.is_labeled, is_labeled) != is_labeled)
     }
 
     /// Removes a lease that a member has reported as ended, and notifies the holders of its locks.

@@ -211,6 +211,10 @@ impl Acquisition {
         progress.tries += 1;
         let wait = self.acquire.wait && !progress.is_timed_out;
         drop(progress);
+        // The label goes first, so that it is there as soon as the contender is.
+        if matches!(lock_kind, LockKind::Election | LockKind::Permit) {
+            self.inner.label(lease, self.deadline);
+        }
         let command = StoreCommand::AcquireFor { lock_kind, name, lease, value, wait };
         let this = Arc::clone(self);
         self.inner.command(&command, self.deadline, move |answer| this.answered(lease, answer));

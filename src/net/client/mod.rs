@@ -29,6 +29,7 @@ mod calls;
 mod deadlines;
 mod failure;
 mod holders;
+mod labels;
 mod leases;
 mod local;
 mod locks;

@@ -389,4 +389,7 @@ def test_one_of_several_holders_is_freed_by_its_token(run: Run, member: coterie.
     first, second = (seats.acquire() and seats.token for _ in range(2))
     assert "has 2 holders, so none was freed" in run("unlock", "seats", status=1)
     assert json.loads(run("unlock", "seats", "--token", str(second), "--json"))["token"] == second
-    assert run("locks") == f"seats\tsemaphore\theld\ttoken {first}\n"
+    assert (
+        run("locks")
+        == f"seats\tsemaphore\theld\ttoken {first}\t{socket.gethostname()}\tprocess {os.getpid()}\n"
+    )

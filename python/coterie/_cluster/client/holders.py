@@ -7,7 +7,7 @@ import re
 import socket
 import time
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Collection
 from typing import NamedTuple
 
 from coterie._cluster.client.values import Entry, LockInfo, LockKind
@@ -16,6 +16,8 @@ from coterie._cluster.client.values import Entry, LockInfo, LockKind
 QUEUES_PREFIX = b"\0queue/"
 #: Each `client.lease()` holds a lock whose name has this prefix.
 LEASES = b"coterie/lease/"
+#: This prefix and a lease's id in hexadecimal are the key of that lease's label. See `src/net/client/labels.rs`.
+LEASE_LABELS = b"%sreader/%slabel\0" % (QUEUES_PREFIX, LEASES)
 #: The lock kinds that keys name. Each has the `kind` that `LockInfo` reports, and the lock kinds that block it.
 LOCK_KINDS: dict[str, tuple[LockKind, tuple[str, ...]]] = {
     "lock": ("lock", ("lock", "any")),
@@ -55,8 +57,15 @@ def read_label(value: bytes) -> Label | None:
     return None if match is None else Label(os.fsdecode(match[3]), int(match[2]), float(match[1]))
 
 
-def lock_infos(entries: Iterable[Entry], prefix: bytes = b"") -> list[LockInfo]:
+def labeled(info: LockInfo, lease_label: bytes) -> LockInfo:
+    """Add the host and the process from the label of the client's lease. Its time may be that of an earlier request."""
+    label = read_label(lease_label)
+    return info if label is None else info._replace(host=label.host, pid=label.pid)
+
+
+def lock_infos(entries: Collection[Entry], prefix: bytes = b"") -> list[LockInfo]:
     """Return the holders and waiters of the locks whose names begin with `prefix`, by name and then by age."""
+    lease_labels = {entry.lease: entry.value for entry in entries if entry.key.startswith(LEASE_LABELS)}
     contenders = sorted(
         (match[2], entry.create_revision, match[1].decode(), entry)
         for entry in entries
@@ -72,6 +81,8 @@ def lock_infos(entries: Iterable[Entry], prefix: bytes = b"") -> list[LockInfo]:
         info = LockInfo(name, kind, holds, token, None, None, None, entry.key)
         if kind != "election" and (label := read_label(entry.value)):
             info = info._replace(host=label.host, pid=label.pid, since=label.since)
+        else:
+            info = labeled(info, lease_labels.get(entry.lease, b""))
         if not name.startswith(LEASES):
             infos.append(info)
     return infos

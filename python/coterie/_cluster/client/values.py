@@ -151,10 +151,11 @@ class LockInfo(NamedTuple):
     token : int
         The fencing token that the client has, or will have.
     host, pid : str and int, or None
-        The client's host name and process id, as it reports them. None for semaphores and elections, and for a client
-        that does not report them.
+        The client's host name and process id, as it reports them. None for a client that does not report them. With
+        roles, those of semaphores and elections need the permission to lock ``coterie/lease/``.
     since : float or None
-        When the client asked for the lock, in seconds since 1970 by its own clock. None if `host` is None.
+        When the client asked for the lock, in seconds since 1970 by its own clock. None for semaphores and elections,
+        and if `host` is None.
     key : bytes
         The same as the client's `Lock.key`. Deleting this key takes the lock from the client.
 

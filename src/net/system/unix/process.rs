@@ -1,7 +1,15 @@
-//! This process: its descriptors, its memory and its main thread.
+//! This process: its host, its descriptors, its memory and its main thread.
 
 use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+/// Returns the name of the host; empty if it is unknown.
+pub(crate) fn host_name() -> Vec<u8> {
+    let mut name = [0_u8; 256];
+    // SAFETY: the call writes at most `name.len()` bytes to `name`.
+    unsafe { libc::gethostname(name.as_mut_ptr().cast(), name.len()) };
+    name.into_iter().take_while(|byte| *byte != 0).collect()
+}
 
 /// Returns how many descriptors the process may have; `None` if there is no limit.
 pub(crate) fn descriptor_limit() -> Option<u64> {

@@ -1,9 +1,13 @@
-//! This process: its descriptors, its memory and its main thread.
+//! This process: its host, its descriptors, its memory and its main thread.
 
 use windows_sys::Win32::System::ProcessStatus::{K32GetProcessMemoryInfo, PROCESS_MEMORY_COUNTERS};
 use windows_sys::Win32::System::Threading::GetCurrentProcess;
 
 use super::checked;
+
+pub(crate) fn host_name() -> Vec<u8> {
+    std::env::var("COMPUTERNAME").unwrap_or_default().into_bytes()
+}
 
 /// Only memory limits the number of handles.
 pub(crate) const fn descriptor_limit() -> Option<u64> {

@@ -35,6 +35,43 @@ def test_holders_and_waiters_are_listed_with_host_process_and_time() -> None:
         lease.release()
 
 
+def test_candidates_and_the_clients_of_a_semaphore_have_host_and_process() -> None:
+    with ThreadPoolExecutor(2) as threads, coterie.connect("memory:", timeout=TIMEOUT) as client:
+        election, seats = client.election("chair", ttl=600), client.semaphore("seats", 1, ttl=600)
+        election.campaign("first")
+        seats.acquire()
+        threads.submit(client.election("chair", ttl=600).campaign, "second")
+        threads.submit(seats.acquire)
+        eventually(lambda: len(client.locks()) == 4)
+        assert [(it.kind, it.holds, it.host, it.pid, it.since) for it in client.locks()] == [
+            (kind, holds, socket.gethostname(), os.getpid(), None)
+            for kind in ("election", "semaphore")
+            for holds in (True, False)
+        ]
+        assert election.leader().value == b"first"
+
+
+def test_naming_the_clients_of_a_semaphore_takes_no_write_after_the_first() -> None:
+    with coterie.connect("memory:", timeout=TIMEOUT) as client:
+        tokens = []
+        for _ in range(3):
+            with client.semaphore("seats", 1, ttl=600) as permit:
+                tokens.append(permit.token)
+        assert tokens == [tokens[0], tokens[0] + 2, tokens[0] + 4]
+
+
+def test_a_role_without_leases_takes_part_in_an_election_unnamed() -> None:
+    with coterie.Cluster(1) as cluster, cluster.connect(timeout=TIMEOUT) as client:
+        client.roles.grant("ann", lock="jobs/")
+        client.roles.grant("bob", lock=["jobs/", "coterie/lease/"])
+        client.roles.enable()
+        for user, pid in [("ann", None), ("bob", os.getpid())]:
+            secret = _coterie.named_secret(user, "coterie", cluster.secret).encode()
+            with coterie.connect(cluster.url, secret=secret, timeout=TIMEOUT) as candidate:
+                candidate.election(f"jobs/{user}", ttl=600).campaign()
+                assert [(it.holds, it.pid) for it in client.locks(f"jobs/{user}")] == [(True, pid)]
+
+
 def test_all_kinds_are_listed_by_prefix_and_nothing_is_made_up() -> None:
     async def main() -> None:
         async with coterie.aio.connect("memory:", timeout=TIMEOUT) as client:
@@ -49,13 +86,13 @@ def test_all_kinds_are_listed_by_prefix_and_nothing_is_made_up() -> None:
                 await each.acquire()
             await client.election("chair", ttl=600).campaign("1.5 7 like a label")
             # As earlier releases ask for a lock.
-            await client._core.acquire("old", b"", 600, None, TIMEOUT)
+            await client._core.acquire("old", b"", 500, None, TIMEOUT)
             assert [(it.name, it.kind, it.holds, it.pid) for it in await client.locks()] == [
                 (b"a", "writer", True, os.getpid()),
                 *[(b"a\0/\n", "reader", True, os.getpid())] * 2,
-                (b"chair", "election", True, None),
+                (b"chair", "election", True, os.getpid()),
                 (b"old", "lock", True, None),
-                *[(b"seats", "semaphore", True, None)] * 2,
+                *[(b"seats", "semaphore", True, os.getpid())] * 2,
             ]
             assert [it.name for it in await client.locks("c")] == [b"chair"]
 

@@ -104,7 +104,7 @@ def test_a_dropped_asyncio_member_runs_while_it_holds_a_lock(tmp_path) -> None:
     asyncio.run(main())
 
 
-def test_released_locks_leave_nothing_in_the_store() -> None:
+def test_released_locks_leave_only_the_label_of_the_reused_lease() -> None:
     with coterie.connect("memory:") as client:
         for number in range(5):
             for kind in (client.lock, client.rlock, lambda name: client.semaphore(name, 2)):
@@ -112,7 +112,7 @@ def test_released_locks_leave_nothing_in_the_store() -> None:
                     pass
             client.lease(10).release()
         assert not client.locks()
-        assert client.status().keys == 0
+        assert (client.status().keys, client.status().leases) == (1, 1)
 
 
 @pytest.mark.parametrize("ending", ["release", "resign", "lease", "close"])
