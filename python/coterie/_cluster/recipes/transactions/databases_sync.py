@@ -255,9 +255,6 @@ def recover(
     like a crash at that instant, which may include the first 50 ms of the block. Use
     ``coterie backup`` for a running store, because a restore rules that out.
 
-    Release 0.9.0 stores no intents. Its undecided parts are rolled back if the history of the members or of etcd
-    still shows the process that made them, and are otherwise reported as ``of another cluster``.
-
     Examples
     --------
     >>> import coterie
