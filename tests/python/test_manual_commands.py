@@ -179,6 +179,15 @@ def test_status_and_doctor_print_what_the_manual_shows(cluster):
     cluster.follow(*with_stopped_member, status=1)
 
 
+def test_the_checks_of_an_upgrade_print_what_the_manual_shows(cluster):
+    put_two_keys(cluster)
+    doctor, backup = COMMAND.findall(read_block("docs/upgrading.md", "$ coterie doctor"))
+    [status] = COMMAND.findall(read_block("docs/upgrading.md", "$ coterie status"))
+    eventually(lambda: cluster.run(status[0]).stdout.count("up to date") == 3)
+    for step in (doctor, backup, status):
+        cluster.follow(*step)
+
+
 def test_backup_verify_and_restore_print_what_the_manual_shows(cluster):
     put_two_keys(cluster)
     for step in find_commands("backups.md"):
