@@ -409,8 +409,10 @@ class Member(Client):
             # A member that was replaced may get the heartbeats that are meant for its replacement.
             is_connected = has_contact(self._member)
             obstacle = joining and joining.obstacle
+            # The leader adds a member before that member's own log says so.
+            has_joined = not obstacle and status["role"] != "waiting"
             for each in status["members"]:
-                if each["id"] == status["leader"] and is_connected and not obstacle:
+                if each["id"] == status["leader"] and is_connected and has_joined:
                     return each["name"]
             if time.monotonic() > until:
                 if obstacle:

@@ -64,6 +64,7 @@ def test_an_observer_joins_and_a_join_that_was_interrupted_goes_on(
 ) -> None:
     with joiner(three, tmp_path, role="observer") as member:
         member.wait_for_leader(TIMEOUT)
+        assert member.role == "observer"
         assert (member.kv.get("number", timeout=TIMEOUT), votes(three)["d"]) == (b"49", False)
         identity = member._member.id
     # As after a crash between `add` and `promote`.
