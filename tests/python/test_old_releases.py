@@ -13,13 +13,11 @@ RELEASES = tomllib.loads((ROOT / "tests/releases/releases.toml").read_text(encod
 ABOUT_RELEASES = {"docs/upgrading.md", "docs/earlier-releases.md"}
 # The digits are no part of a longer number, such as an IP address.
 RELEASE = re.compile(rf"(?<![\d.])(?:{'|'.join(map(re.escape, RELEASES))})(?!\.?\d)")
-# These peers of the benchmarks have versions like ours.
-PEER = re.compile(r"\b(?:frontrun|simloop) [\d.]+")
 
 
 def find_mentions(text: str) -> list[str]:
     """Return the lines that name an old release."""
-    return [line.strip() for line in text.splitlines() if RELEASE.search(PEER.sub("", line))]
+    return [line.strip() for line in text.splitlines() if RELEASE.search(line)]
 
 
 def public_docstrings() -> dict[str, str]:
@@ -46,5 +44,5 @@ def test_no_public_docstring_names_an_old_release():
 
 def test_releases_are_told_from_addresses_and_from_the_versions_of_peers():
     mentions = ["Jobs of 0.9.0 have no time.", "It needs 0.10.0."]
-    others = ["coterie://10.0.1.0:7433", "0.1.0.5", "xarray 2020.1.0", "| frontrun 0.8.0 |"]
+    others = ["coterie://10.0.1.0:7433", "0.1.0.5", "xarray 2020.1.0"]
     assert find_mentions("\n".join(mentions + others)) == mentions

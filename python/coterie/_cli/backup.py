@@ -33,8 +33,7 @@ The backup keeps each key's value, create revision, modification revision, versi
 lets `coterie restore` and `coterie archive verify FILE` detect damage.
 
 An existing file is replaced only if it is empty, an earlier backup of this store, or a backup that names no
-store, as those of release 0.9.0 and before. A restored store also replaces the backup that it came from, and
-older ones.
+store. A restored store may replace the backup that it came from and older ones, but no newer one.
 
 A differential backup reads all keys, and temporarily needs space for them next to the file.
 
@@ -74,12 +73,6 @@ Archives:
   the audit trail has the time of each revision.
 - If a full copy is damaged, the command warns and uses an earlier copy, provided that the archive has all
   changes since then. --keep preserves those changes.
-
-You can restore and continue archives of releases before 0.4.0. Their files are less precise in two ways:
-- A key's create revision and version are derived from its changes. A key that was attached to a lease and
-  then set without one counts as created by that write. No recipe does this.
-- --at TIME relies on the times at which the files were written. It refuses a time at which the archiver was
-  restarting or reconnecting, but it cannot detect a slow object store.
 """
 
 

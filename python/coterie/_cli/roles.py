@@ -56,9 +56,8 @@ Certificates:
 - A certificate without a common name has no user name. It counts as a member's only if its subject and
   alternative names match a member's certificate. To tell such clients apart, give the members a secret as
   well, and give each client a named secret.
-- Certificates that `coterie certs` created before release 0.3.0 have no name. If the members use them, roles
-  restrict no client that has one, so replace the members' certificates first. The user '' then stands for all
-  clients without a name.
+- If the members' certificates have no name, roles restrict no client whose certificate has none, so replace the
+  members' certificates first. The user '' then stands for all clients without a name.
 - A removed member's certificate becomes an ordinary user's, unless another member shares it. While roles are
   enabled, its open connections are closed.
 - A member that has just started or has no leader may have missed a removal. Until it catches up, it gives

@@ -26,9 +26,6 @@ A job is due when it is enqueued, or when its delay ends, even if a pause or a r
 not due while it waits for other jobs, but afterward that time counts toward its age. The age compares this machine's clock
 with that of the program that enqueued it. A dead worker is listed until its ttl ends.
 
-Release 0.9.0 and earlier store neither the host of a worker nor the time of a job. So such a worker has only an
-id, and the age is unknown while such a job is due.
-
 With --json, each queue is one line with the fields queue, oldest_due_seconds, tasks, paused and workers. Each of the
 tasks has the fields of coterie.tasks.TaskCounts. A worker has id, host, pid, since (seconds since 1970) and jobs, and
 a job has id, task and try. What is unknown is null.

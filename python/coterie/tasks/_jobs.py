@@ -123,7 +123,7 @@ class Job(JobReference, Generic[R]):
 
         With `running`, a running job is stopped as its time limit would stop it, and ends as canceled. Until its worker has
         done so, which usually takes less than a second, its status is still "running". Under `Tasks.drain` and in a
-        simulated test, its function runs to its end. Workers of 0.10.0 cannot stop a job, so the call returns False.
+        simulated test, its function runs to its end.
         """
         if (is_canceled := self._store.cancel(self.id, running)) and (run := current_run()) is not None:
             run.note_canceled(self.id)

@@ -47,8 +47,7 @@ class JobInfo(NamedTuple):
     status : str
         As `Job.status` returns it.
     task : str
-        The name of the task; empty if the job is unknown, or if its record was evicted or never written, as by a worker of
-        0.10.0.
+        The name of the task; empty if the job is unknown, or if its record was evicted or never written.
     args, kwargs : list, dict or None
         The arguments, in which each job is a `Job`. After a job has ended, None if they had more than 64 kB.
     tries : int
