@@ -88,7 +88,7 @@ def test_locks_have_the_holders_that_the_store_has_chosen(client: Client) -> Non
         # In this order: the last reader waits behind the writer.
         for places, each in enumerate([client.lock("door"), permits, table.writing(), table.reading()], 7):
             threads.submit(each.acquire)
-            eventually(lambda places=places: client.kv.count("\0queue/") == places)
+            eventually(lambda places=places: len(client.locks()) == places)
         locks = contents_of(client).locks("")
         assert cells(locks, "name", "kind", "holding", "waiting") == [
             ("door", "lock", 1, 1),
@@ -98,7 +98,8 @@ def test_locks_have_the_holders_that_the_store_has_chosen(client: Client) -> Non
         ]
         waiters = [[(it["label"], it["pid"]) for it in row["waiters"]] for row in locks["rows"]]
         pid = os.getpid()
-        assert waiters == [[("", pid)], [], [("", None)], [("writer", pid), ("reader", pid)]]
+        assert waiters == [[("", pid)], [], [("", pid)], [("writer", pid), ("reader", pid)]]
+        assert {it["pid"] for row in locks["rows"] for it in row["holders"]} == {pid}
         first = [(row["holders"][0]["label"], row["holders"][0]["token"]) for row in locks["rows"]]
         assert first[:2] == [("", lock.token), ("host-1", term)]
         holder, [info] = locks["rows"][0]["holders"][0], [it for it in client.locks() if it.key == lock.key]

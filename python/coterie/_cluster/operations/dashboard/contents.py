@@ -7,7 +7,14 @@ import os
 from collections.abc import Callable
 from urllib.parse import quote, unquote_to_bytes
 
-from coterie._cluster.client.holders import LEASES, LOCK_KINDS, QUEUES_PREFIX, lock_infos
+from coterie._cluster.client.holders import (
+    LEASE_LABELS,
+    LEASES,
+    LOCK_KINDS,
+    QUEUES_PREFIX,
+    labeled,
+    lock_infos,
+)
 from coterie._cluster.client.keys import RECIPES, prefix_end
 from coterie._cluster.client.rules import ROLES_KEY
 from coterie._cluster.client.values import Entry
@@ -106,10 +113,13 @@ class Contents(Reader):
             row["holding" if info.holds else "waiting"] += 1
             listed = row["holders" if info.holds else "waiters"]
             if len(listed) < EXAMPLES:
+                lease = contenders[info.key].lease
+                if info.host is None and (stored := self._entry(b"%s%x" % (LEASE_LABELS, lease))):
+                    info = labeled(info, stored.value)  # noqa: PLW2901 - the same client, with its host
                 label: str = info.kind if info.kind in _KINDS else ""
                 if kind == "election" and info.holds:
                     label = "".join(shown(it.value) for it in self._range(info.key, limit=1))
-                client = {"label": label, "token": info.token, "lease": f"{contenders[info.key].lease:x}"}
+                client = {"label": label, "token": info.token, "lease": f"{lease:x}"}
                 host = info.host and shown(os.fsencode(info.host))
                 listed.append(client | {"host": host, "pid": info.pid, "since": info.since})
         return [*rows.values()]
