@@ -1,4 +1,4 @@
-"""Whether `coterie.testing.actors`, frontrun and simloop find the races that all of them can express, and how fast.
+"""How fast `coterie.testing.actors`, frontrun and simloop find races, and pass correct programs.
 
 Each tool has its default search, and runs in a process of its own. Coterie varies only the order, and simloop, which has
 no default, gets Coterie's 500 seeds. The times include the report, but not the imports.
@@ -6,6 +6,7 @@ no default, gets Coterie's 500 seeds. The times include the report, but not the 
 
 import asyncio
 import inspect
+import json
 import sqlite3
 import subprocess
 import sys
@@ -15,14 +16,18 @@ import time
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
+from statistics import median
 from types import SimpleNamespace
 from typing import Any
+
+from figures import record
 
 Function = Callable[..., Any]
 
 DIRECTORY = tempfile.TemporaryDirectory()
 DATABASE = str(Path(DIRECTORY.name, "race.db"))
 TIMEOUT = 120
+ROUNDS = 3
 
 
 def new_state() -> SimpleNamespace:
@@ -178,34 +183,35 @@ def with_simloop(setup: Function, workers: list[Function], holds: Function) -> C
 TOOLS = {"Coterie": with_coterie, "frontrun": with_frontrun, "simloop": with_simloop}
 
 
-def measure(tool: str, program: str) -> str:
+def measure(tool: str, program: str) -> float | None:
+    """Return the seconds until a tool's verdict, or None if it cannot express the program. A wrong verdict raises."""
     if (fails := TOOLS[tool](*PROGRAMS[program])) is None:
-        return "–"
+        return None
     began = time.perf_counter()
-    has_failed = fails()
-    verdicts = ("passes", "false alarm") if program.startswith("Correct") else ("missed", "found")
-    return f"{verdicts[has_failed]}, {time.perf_counter() - began:.2f} s"
+    if fails() == program.startswith("Correct"):
+        raise RuntimeError(f"{tool} gives the wrong verdict on {program!r}")
+    return time.perf_counter() - began
 
 
-def in_new_process(tool: str, program: str) -> str:
+def in_new_process(tool: str, program: str) -> float | None:
     # frontrun's command preloads the library that shows it the use of files.
     launcher = [str(Path(sys.executable).with_name("frontrun"))] if tool == "frontrun" else []
-    try:
-        command = [*launcher, sys.executable, __file__, tool, program]
-        return subprocess.run(
-            command, capture_output=True, text=True, check=True, timeout=TIMEOUT
-        ).stdout.strip()
-    except subprocess.TimeoutExpired:
-        return f"no result in {TIMEOUT} s"
+    command = [*launcher, sys.executable, __file__, tool, program]
+    return json.loads(subprocess.check_output(command, timeout=TIMEOUT))
 
 
 def main() -> None:
     if sys.argv[1:]:
-        print(measure(*sys.argv[1:]))
+        print(json.dumps(measure(*sys.argv[1:])))
         return
-    print(f"| Program | {' | '.join(TOOLS)} |\n|{'---|' * (len(TOOLS) + 1)}")
     for program in PROGRAMS:
-        print(f"| {program} | {' | '.join(in_new_process(tool, program) for tool in TOOLS)} |", flush=True)
+        rounds = [{tool: in_new_process(tool, program) for tool in TOOLS} for _ in range(ROUNDS)]
+        times = {tool: [each[tool] for each in rounds] for tool in TOOLS if rounds[0][tool] is not None}
+        medians = (f"{tool} {median(seconds):.2f} s" for tool, seconds in times.items())
+        print(f"{program:36}{', '.join(medians)}", flush=True)
+        ours = times.pop("Coterie")
+        for peer, theirs in times.items():
+            record(program, peer, "s", theirs=theirs, ours=ours)
 
 
 if __name__ == "__main__":

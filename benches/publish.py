@@ -60,6 +60,7 @@ TABLES = {
     "proxy": "bench_proxy.py --only kept,close,large",
     "rings": "bench_rings.py",
     "balancers": "bench_pickers.py --backends 10",
+    "races": "bench_races.py",
 }
 #: The tables that show only their extremes and their losses. Their mean covers all workloads.
 ABRIDGED = {
@@ -74,22 +75,19 @@ ABRIDGED = {
     "cluster arrays",
     "balancers",
 }
-#: The rows of the README: a title, a table, a peer, and a pattern. Several matching workloads count by their
+#: The rows of the README: a title, a table, and a part of a workload's name. Several matching workloads count by their
 #: geometric mean. A title names each option of Coterie's that differs from the default.
 HEADLINES = [
-    ("14 programs on a pool", "programs", "multiprocessing", ""),
-    ("20 array programs in memory", "fused programs", "the fastest of JAX, Dask and NumPy", ""),
-    ("21 xarray workflows on Zarr files", "Zarr", "Dask with flox", ""),
-    ("counting words in files, a chain that runs in compiled code", "bags", "dask.bag", "word count"),
-    ("a backlog of jobs on 1 member, `--concurrency 8`", "tasks", "huey", "backlog, in eight processes"),
-    ("jobs that wait, on 1 member, `--concurrency 500 --processes 1`", "tasks", "huey", "500 jobs"),
-    ("durable writes on 3 members, 256 in flight", "members", "etcd", "put, 256 in flight"),
-    ("8 clients contend for a lock on 3 members", "members", "etcd", "one lock"),
-    ("16 consumers of a queue on 1 member", "recipes", "Redis stream", "16 consumers, jobs of 0 ms, one"),
-    ("16 consumers of a queue on 3 members", "recipes", "Redis stream", "16 consumers, jobs of 0 ms, three"),
-    ("starting a pool", "pool", "multiprocessing", "import,"),
-    ("proxying HTTP requests, by CPU time", "proxy", "nginx", "keep-alive"),
+    ("14 programs on a pool", "programs", ""),
+    ("20 array programs in memory", "fused programs", ""),
+    ("durable writes on 3 members, 256 in flight", "members", "put, 256 in flight"),
+    ("8 clients contend for a lock on 3 members", "members", "one lock"),
+    ("a backlog of jobs on 1 member, `--concurrency 8`", "backlogs", "8 at a time, in eight processes"),
+    ("starting a pool", "pool", "import,"),
+    ("16 consumers of a queue on 3 members", "recipes", "16 consumers, jobs of 0 ms, three"),
 ]
+#: No row of the README names these peers, because their writes are not durable.
+UNSYNCED_PEERS = {"PySyncObj", "PySyncObj tuned"}
 # The range of a row's speedups is shown if the greatest is this many times the least.
 SPREAD = 1.2
 # An abridged table shows each speedup below this.
@@ -209,16 +207,22 @@ def table(figures: Sequence[Figure], *, is_abridged: bool = False) -> str:
     return markdown(rows)
 
 
+def headline(title: str, figures: Sequence[Figure]) -> Headline:
+    """Return the row for the figures of one peer."""
+    if len(figures) == 1:
+        return Headline(title, figures[0].peer, figures[0].speedup, is_level(figures[0]))
+    mean = geometric_mean(each.speedup for each in figures)
+    return Headline(f"{title}, geometric mean", figures[0].peer, mean)
+
+
 def headlines(tables: Tables) -> list[Headline]:
-    """Return the rows of the README."""
+    """Return the rows of the README, each with its fastest peer."""
     rows = []
-    for title, name, peer, part in HEADLINES:
-        figures = [each for each in tables[name] if each.peer == peer and part in each.workload]
-        if len(figures) == 1:
-            rows.append(Headline(title, peer, figures[0].speedup, is_level(figures[0])))
-        else:
-            mean = geometric_mean(each.speedup for each in figures)
-            rows.append(Headline(f"{title}, geometric mean", peer, mean))
+    for title, name, part in HEADLINES:
+        figures = [each for each in tables[name] if part in each.workload]
+        peers = sorted({each.peer for each in figures} - UNSYNCED_PEERS)
+        compared = [headline(title, [each for each in figures if each.peer == peer]) for peer in peers]
+        rows.append(min(compared, key=lambda row: row.speedup))
     return rows
 
 

@@ -101,9 +101,9 @@ def test_the_readme_and_the_chart_label_geometric_means_and_level_results(tmp_pa
     (tmp_path / "docs/pictures").mkdir(parents=True)
     for page in ["README.md", "docs/benchmarks.md"]:
         shutil.copy(ROOT / page, tmp_path / page)
-    tables = {name: [publish.Figure("other", "peer", "s", [1], [2])] for name in publish.TABLES}
-    for _, name, peer, part in publish.HEADLINES:
-        tables[name].append(publish.Figure(part, peer, "s", [0.9, 2, 3], [1, 1, 1]))
+    tables = {name: [publish.Figure("other", "slow", "s", [99], [1])] for name in publish.TABLES}
+    for _, name, part in publish.HEADLINES:
+        tables[name].append(publish.Figure(part, "multiprocessing", "s", [0.9, 2, 3], [1, 1, 1]))
     tables["programs"].append(publish.Figure("second", "multiprocessing", "s", [8], [1]))
     publish.write(tables, tmp_path)
     readme = (tmp_path / "README.md").read_text("utf-8")
@@ -116,18 +116,26 @@ def test_the_readme_and_the_chart_label_geometric_means_and_level_results(tmp_pa
     assert sum(float(bar.get("width")) > 0 for bar in bars) == 1
 
 
+def test_each_row_of_the_readme_names_the_fastest_peer_that_syncs() -> None:
+    speedups = {"slow": 9, "fast": 0.5, "middle": 2, "PySyncObj tuned": 0.1}
+    tables = {name: [] for name in publish.TABLES}
+    for _, name, part in publish.HEADLINES:
+        tables[name] += [publish.Figure(part, peer, "s", [each], [1]) for peer, each in speedups.items()]
+    assert {(row.peer, row.speedup) for row in publish.headlines(tables)} == {("fast", 0.5)}
+
+
 def test_a_run_replaces_each_table_and_the_chart_and_no_other_text(tmp_path: Path) -> None:
     (tmp_path / "docs/pictures").mkdir(parents=True)
     pages = ["README.md", "docs/benchmarks.md"]
     for page in pages:
         shutil.copy(ROOT / page, tmp_path / page)
-    tables = {name: [publish.Figure(f"row of {name}.", "peer", "s", [1], [2])] for name in publish.TABLES}
-    for _, name, peer, part in publish.HEADLINES:
-        tables[name].append(publish.Figure(part, peer, "s", [7], [1]))
+    tables = {name: [publish.Figure(f"row of {name}.", "slow", "s", [99], [1])] for name in publish.TABLES}
+    for _, name, part in publish.HEADLINES:
+        tables[name].append(publish.Figure(part, "peer", "s", [7], [1]))
     publish.write(tables, tmp_path)
     before, after = ("".join((root / page).read_text("utf-8") for page in pages) for root in (ROOT, tmp_path))
     assert all(f"| row of {name}. |" in after for name in tables)
-    assert all(f"| {title} | {peer} | 7.0 |" in after for title, _, peer, _ in publish.HEADLINES)
+    assert all(f"| {title} | peer | 7.0 |" in after for title, *_ in publish.HEADLINES)
     between = re.compile(r"(?s)<!-- figures.*?end of figures -->")
     assert between.sub("", after) == between.sub("", before)
     chart = "".join(ET.parse(tmp_path / "docs/pictures/speed.svg").getroot().itertext())
