@@ -31,6 +31,7 @@ from environments import (
     PROJECT,
     PYTHONS,
     ROOT,
+    RUSTC_MEMORY,
     Environment,
     Shell,
     Variables,
@@ -49,7 +50,7 @@ Tier = Literal["quick", "test", "test-all", "check", "ci", "nightly"]
 RELEASES = tomllib.loads((ROOT / "tests/releases/releases.toml").read_text(encoding="utf-8"))["commits"]
 
 WHEEL = MAIN.having(package="wheel")
-QUICK_TESTS = MAIN.having("test", package="either")
+QUICK_TESTS = MAIN.having("quick-test", package="either")
 TESTS = MAIN.having("test", package="wheel")
 LINTERS = MAIN.having("build", "test", "check")
 TOOLS = LINTERS.having(package="wheel")
@@ -150,9 +151,14 @@ def set_up(_: Shell) -> None:
     """Install the tests' packages and all tools into .venv."""
 
 
-@check(MAIN.having("test"), "test", "test-all", parallel=True)
+@check(MAIN.having("quick-test"), "test", parallel=True)
+def set_up_quick_tests(_: Shell) -> None:
+    """Install the packages that most tests need into .venv."""
+
+
+@check(MAIN.having("test"), "test-all")
 def set_up_tests(_: Shell) -> None:
-    """Install the tests' packages into .venv."""
+    """Install the packages of all tests into .venv, so that `make test` skips none."""
 
 
 @check(MAIN.having("test", "servers"))
@@ -174,12 +180,12 @@ def build_tests(shell: Shell) -> None:
     """Compile the Rust tests."""
     shell.check_requirements()
     shell.session.log("Compiling the crates and their tests takes some minutes.")
-    shell.run(f"cargo test {DEV_BUILD} {quick_test_profile()} {RUST_TESTS} --no-run")
+    shell.run(f"cargo test {DEV_BUILD} {quick_test_profile()} --test rust --no-run", env=RUSTC_MEMORY)
     if IS_LINUX:
         shell.run(f"cargo build {PRELOAD}")
 
 
-@check(QUICK_TESTS, "test", "test-all", after=["set-up-tests"], parallel=True)
+@check(QUICK_TESTS, "test", "test-all", after=["set-up-quick-tests"], parallel=True)
 def collect_tests(shell: Shell) -> None:
     """Cache the bytecode of the Python tests and their packages, which each process of pytest would compile."""
     shell.do_once("bytecode", "", lambda: shell.output(f"{PYTEST} --collect-only tests/python"))
@@ -364,19 +370,19 @@ def try_wheel(shell: Shell, python: str | Path) -> None:
         run("python", "-W", "error", ROOT / "scripts/smoke.py")
 
 
-# The quick tests
+# The quick tests. Those in Python come first, so that they run while those in Rust are compiled.
+
+
+@check(QUICK_TESTS, "test", "test-all", after=["collect-tests"], parallel=True)
+def test_python(shell: Shell) -> None:
+    """The quick Python tests. PYTEST_OPTIONS="-k ring" selects some."""
+    pytest(shell, f"{WORKERS} -m 'not slow' tests/python", is_quiet=True)
 
 
 @check(MAIN, "test", "test-all", after=["build-tests"])
 def test_rust(shell: Shell) -> None:
-    """The Rust tests: pure cores, planted bugs, members on real sockets and disks."""
-    shell.run_tests(f"cargo test {DEV_BUILD} {quick_test_profile()} {RUST_TESTS}")
-
-
-@check(QUICK_TESTS, "test", "test-all")
-def test_python(shell: Shell) -> None:
-    """The quick Python tests. PYTEST_OPTIONS="-k ring" selects some."""
-    pytest(shell, f"{WORKERS} -m 'not slow' tests/python", is_quiet=True)
+    """The Rust tests of the pure cores, with their simulations and planted bugs."""
+    shell.run_tests(f"cargo test {DEV_BUILD} {quick_test_profile()} --test rust")
 
 
 @check(QUICK_TESTS, "test", "test-all")
@@ -402,10 +408,18 @@ def quick_examples(shell: Shell) -> None:
 # The slow tests
 
 
+@check(MAIN, "test-all", "ci", after=["build-tests"])
+def test_rust_members(shell: Shell) -> None:
+    """The Rust tests of members on real sockets and disks."""
+    shell.run_tests(f"cargo test {DEV_BUILD} {quick_test_profile()} --test member")
+
+
 @check(TESTS, "ci")
 def test_python_ci(shell: Shell) -> None:
     """The slow Python tests that have the marker `ci`."""
     pytest(shell, f"{WORKERS} -m 'slow and ci' tests/python", is_quiet=True)
+    if IS_LINUX:
+        pytest(shell, "-m 'slow and ci' tests/chaos", is_quiet=True)
 
 
 @check(TESTS, "test-all")

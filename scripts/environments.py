@@ -42,6 +42,9 @@ TEST_RESULT = re.compile(r"^(?:test result: |\d+ passed).*", flags=re.MULTILINE)
 
 Variables = Mapping[str, str | None]
 
+# With huge pages, rustc needs about a tenth less CPU time. Only on Linux does its allocator, jemalloc, support them.
+RUSTC_MEMORY: Variables = {"MALLOC_CONF": "thp:always,metadata_thp:always"} if sys.platform == "linux" else {}
+
 
 @dataclass(frozen=True)
 class Environment:
@@ -216,6 +219,7 @@ class Shell:
             self.environment.interpreter,
             "--out",
             DIST,
+            env=RUSTC_MEMORY,
         )
         (DIST / ".built").write_text(sources, encoding="utf-8")
 
@@ -226,9 +230,8 @@ class Shell:
         metadata = digest_of([Path("pyproject.toml"), Path("Cargo.toml")])
         self.do_once("package", f"source {metadata}", self._link_source)
         self.session.log("Compiling the crates takes some minutes the first time.")
-        self.run(
-            "cargo build --quiet --locked --workspace --exclude fuzz --lib --test member --features", features
-        )
+        build = "cargo build --quiet --locked --workspace --exclude fuzz --lib --test member --features"
+        self.run(build, features, env=RUSTC_MEMORY)
         EXTENSION.unlink(missing_ok=True)  # a running program may have mapped the old file
         shutil.copy(TARGET / "debug" / LIBRARY, EXTENSION)
 

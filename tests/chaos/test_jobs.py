@@ -57,6 +57,8 @@ def read_runs(path):
     )
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.timeout(900)
 def test_no_job_is_lost_and_no_rule_is_broken(tmp_path):
     (tmp_path / "shop.py").write_text(read_program(__file__, "limited_jobs.py"))

@@ -8,6 +8,7 @@ import importlib
 import importlib.util
 import os
 import pkgutil
+import re
 import sys
 import uuid
 from collections.abc import Iterator
@@ -25,6 +26,9 @@ from support.consoles import pytest_configure  # noqa: F401 - a hook
 from support.systems import is_wine, skip_on_windows, wake_event_loops_each_second
 
 IS_LINUX_CI = sys.platform == "linux" and "CI" in os.environ
+# `make test` installs the group `quick-test` of pyproject.toml, which lacks xarray and the other large packages.
+HAS_LARGE_PACKAGES = importlib.util.find_spec("xarray") is not None
+MISSING_PACKAGE = re.compile(r"^E +ModuleNotFoundError: (?!No module named '(coterie|support))", re.MULTILINE)
 # The files about workers that start and die.
 RACY_POOL_TESTS = ("tests/python/pool/test_failures.py::", "tests/python/pool/test_pool.py::")
 
@@ -63,10 +67,25 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
             pytest.skip(f"{marker.kwargs['package']} is not installed")
 
 
+def skip_if_a_large_package_is_missing(report: pytest.CollectReport | pytest.TestReport) -> None:
+    """Unless the large packages are installed, turn a failure to import another project's package into a skip."""
+    if report.failed and not HAS_LARGE_PACKAGES and MISSING_PACKAGE.search(report.longreprtext):
+        report.outcome = "skipped"
+        report.longrepr = (report.fspath, 0, "needs a package that `make set-up-tests` installs")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report():
+    report = yield
+    skip_if_a_large_package_is_missing(report)
+    return report
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item):
     """In CI, fail a test that lacks a package but not the marker `requires`, because no other target would run it."""
     report = yield
+    skip_if_a_large_package_is_missing(report)
     lacks_package = report.skipped and "could not import" in str(report.longrepr)
     if lacks_package and IS_LINUX_CI and not item.get_closest_marker("requires"):
         report.outcome = "failed"

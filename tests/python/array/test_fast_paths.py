@@ -150,6 +150,8 @@ def test_fourier_transforms_match_numpy(dtype: str) -> None:
 
 
 @pytest.mark.parametrize("dtype", REALS)
+@pytest.mark.slow
+@pytest.mark.ci
 def test_isin_with_few_values_matches_numpy(dtype: str) -> None:
     values = drawn(dtype, (30, 7), is_wide=True)
     own = values.ravel()
@@ -220,6 +222,8 @@ def test_selected_rows_are_read_in_place_at_any_length(length: int) -> None:
 @pytest.mark.parametrize(
     "shape", [(8191,), (8193,), (65537,), (70, 1001), (9, 8193), (25000, 3), (3, 40, 601)]
 )
+@pytest.mark.slow
+@pytest.mark.ci
 def test_large_tiles_cover_each_element_once(dtype: str, shape: tuple[int, ...]) -> None:
     values = drawn(dtype, shape)
     for function in [

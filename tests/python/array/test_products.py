@@ -55,6 +55,8 @@ def check_products(arrays, lazy):
 
 @pytest.mark.parametrize("dtype", ["f4", "f8"])
 @pytest.mark.parametrize("width", WIDTHS)
+@pytest.mark.slow
+@pytest.mark.ci
 def test_products_with_a_vector_equal_numpys(dtype, width):
     arrays = regression(dtype, 9000 // width + 3, width)
     check_products(arrays, list(map(da.asarray, arrays)))
@@ -148,6 +150,8 @@ def test_einsum_refuses_a_cast_that_its_rule_forbids():
 
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("width", [63, 64])
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_large_product_is_the_same_alone_and_beside_other_results(layout, width):
     x, w, y = regression("f4", 9000, width)
     lazy = da.asarray(LAYOUTS[layout](x))

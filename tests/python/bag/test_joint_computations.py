@@ -225,6 +225,8 @@ def test_inner_steps_keep_to_the_settings_of_the_request() -> None:
 
 
 @pytest.mark.parametrize("scheduler", ["sync", "threads"])
+@pytest.mark.slow
+@pytest.mark.ci
 def test_shared_elements_with_a_marker_do_not_stay_in_memory(scheduler: str) -> None:
     rows = bag.range(400, npartitions=2).map(lambda _: (bytes(200_000), math.nan))
     tracemalloc.start()

@@ -62,6 +62,8 @@ def test_jobs_are_found_wherever_an_argument_may_nest(tasks, same):
 
 @pytest.mark.parametrize("count", [1, 200])
 @pytest.mark.parametrize("has_ended", [False, True])
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_result_stays_while_a_job_needs_it(tasks, same, count, has_ended):
     total = tasks.task(lambda parts: sum(parts), name="total")  # noqa: PLW0108 - the built-in takes no keyword
     parts = same.enqueue_many(zip(range(count)))
@@ -262,6 +264,8 @@ def test_a_job_ends_as_the_job_that_it_returns(tasks, same):
 
 
 @pytest.mark.parametrize("priority", [-1, 0, 1])
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_loop_takes_constant_space(tasks, same, priority):
     sizes, ids = [], []
 
@@ -281,6 +285,8 @@ def test_a_loop_takes_constant_space(tasks, same, priority):
     assert keys_left(tasks) == []
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_only_a_loop_merges_jobs_of_different_tasks(tasks, same):
     ping = tasks.task(lambda left: pong.enqueue(left), name="ping")  # noqa: PLW0108 - it does not exist yet
     pong = tasks.task(lambda left: ping.enqueue(left - 1) if left else same.enqueue("end"), name="pong")
@@ -450,6 +456,8 @@ def test_a_child_that_a_try_has_canceled_is_enqueued_again(tasks, same):
 
 @pytest.mark.unix("fork")
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
+@pytest.mark.slow
+@pytest.mark.ci
 def test_the_forks_of_a_job_are_not_taken_for_its_retries(tmp_path):
     with (
         coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path) as member,

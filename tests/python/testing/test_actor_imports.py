@@ -196,6 +196,8 @@ def test_a_lock_of_an_object_whose_constructor_connects_waits_in_simulated_time(
     ],
     ids=["a kept client", "closed clients", "its own event loop"],
 )
+@pytest.mark.slow
+@pytest.mark.ci
 def test_what_it_stores_without_an_address_begins_each_run(module_with, monkeypatch, source):
     monkeypatch.delenv("COTERIE_URL", raising=False)
     load = module_with(f"import asyncio, coterie, coterie.aio\n{textwrap.dedent(source)}")
@@ -214,6 +216,8 @@ def test_what_it_stores_without_an_address_begins_each_run(module_with, monkeypa
     test()  # a later test finds the module imported
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_an_error_after_such_a_connect_gets_no_second_try(module_with, monkeypatch, capsys):
     monkeypatch.delenv("COTERIE_URL", raising=False)
     load = module_with("import coterie; print('executed'); coterie.connect(); coterie.connect(timeout=-1)")

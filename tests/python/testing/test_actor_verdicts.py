@@ -58,6 +58,8 @@ def with_unseeded_numbers(world):
         (with_unseeded_numbers, "runs-differ", "two runs of seed 0 differ"),
     ],
 )
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_test_that_proves_nothing_fails_unless_it_accepts_the_reason(test, reason, text):
     assert text in flaw_of(calm(test), reason)
     actors(seeds=1, faults=[], accept=[reason])(test)()
@@ -83,6 +85,8 @@ def test_an_invariant_needs_no_call_of_run(world):
 
 @pytest.mark.parametrize("success", ["job", "return", "exit"])
 @calm
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_job_may_always_fail_if_anything_else_succeeds(world, success):
     tasks = Tasks("shop", world.client)
     tasks.task(lambda: 1 / 0).enqueue()
@@ -107,6 +111,8 @@ def test_an_actor_may_always_exit_with_an_error(world):
 
 
 @pytest.mark.parametrize("read", ["mails", "mailer.count", "counts['mails']", "send.call_count", "outbox"])
+@pytest.mark.slow
+@pytest.mark.ci
 def test_what_the_test_reads_must_not_be_filled_by_the_first_run_alone(read):
     handled = set()
     outbox = []
@@ -191,6 +197,8 @@ def test_work_that_only_the_first_run_does_fails_the_test(stamp):
 
 
 @pytest.mark.parametrize("kind", ["queue", "counter", "lock"])
+@pytest.mark.slow
+@pytest.mark.ci
 def test_the_first_run_may_connect_and_fill_caches(kind):
     @functools.cache
     def opened():
@@ -216,6 +224,8 @@ def test_an_actor_may_be_the_first_to_import_a_module_that_stores_keys(tmp_path,
 
 
 @pytest.mark.parametrize("argument", ["interruptible", "atomic"])
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_name_must_match_a_module(argument, tmp_path, monkeypatch):
     def naming(name):
         return actors(seeds=1, faults=[], **{argument: [name]})(

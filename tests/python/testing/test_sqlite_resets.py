@@ -52,6 +52,8 @@ def path(request, tmp_path):
 
 @pytest.mark.parametrize("form", ["{}", "sqlite:///{}", "sqlite+pysqlite:///{}?timeout=10"])
 @calm
+@pytest.mark.slow
+@pytest.mark.ci
 def test_all_kinds_of_tables_are_restored(world, path, form):
     world.reset_database(form.format(path))
     world.start(run, path, CHANGES)
@@ -88,6 +90,8 @@ def test_a_test_that_ends_in_a_transaction_leaves_no_rows(path, error):
 @pytest.mark.parametrize(
     "name", ["sqlite://", "sqlite:site.db", "sqlite:///:memory:?timeout=1", "{}", "{}/notes"]
 )
+@pytest.mark.slow
+@pytest.mark.ci
 def test_what_is_no_sqlite_file_is_refused(tmp_path, name):
     (tmp_path / "notes").write_text("no database" * 100)
     with pytest.raises(coterie.ConfigError, match="SQLite file"):

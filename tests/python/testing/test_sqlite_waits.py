@@ -240,6 +240,8 @@ def read_slowly(path):
 @pytest.mark.parametrize("ending", ["", " RETURNING n"])
 @pytest.mark.parametrize("crashes", [False, True])
 @calm
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_waiting_write_keeps_new_readers_out_until_it_commits_or_crashes(world, path, ending, crashes):
     calls = []
 

@@ -27,6 +27,8 @@ EXCLUSIVE = pytest.mark.parametrize(
 
 
 @EXCLUSIVE
+@pytest.mark.slow
+@pytest.mark.ci
 def test_threads_take_turns_and_each_has_its_own_token(client, prefix, lock_of):
     lock = lock_of(client, prefix)
     events = []

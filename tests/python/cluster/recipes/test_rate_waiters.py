@@ -20,6 +20,8 @@ def in_line(client):
     return len(client.locks("coterie/rate_limits/"))
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_gathered_callers_get_all_the_room(backend, name):
     asyncio.run(check_gathered_callers(backend.url, name, **backend.settings))
 

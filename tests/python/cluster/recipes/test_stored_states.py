@@ -350,6 +350,8 @@ def test_the_ticket_of_a_dead_process_is_deleted_when_its_time_has_passed(connec
 
 
 @pytest.mark.parametrize("linearizable", [False, True])
+@pytest.mark.slow
+@pytest.mark.ci
 def test_readers_follow_patches_and_snapshots_and_few_keys_stay(connect, monkeypatch, linearizable):
     internals.snapshot_every(monkeypatch, 3)
     writers = [(client := connect()).object("shop", Shop) for _ in "ab"]
