@@ -51,7 +51,7 @@ from coterie._pool.results import AsyncResult
 from coterie._pool.reusable import Settings, Workers, idle
 from coterie._serialization.namespaces import WorkerNamespace
 from coterie._serialization.pickler import Pickler
-from coterie._serialization.reducing import Call, Reduced, Reducers
+from coterie._serialization.reducing import Reduced, Reducers, UnpickledAsCall
 from coterie._serialization.settings import calls
 from coterie._serialization.settings.named import Selection, parse_selection
 from coterie._serialization.settings.snapshots import include_packages
@@ -187,11 +187,11 @@ def _reduce_view(array: Array, mapped: Any) -> Reduced:
 
     first, start = (each.__array_interface__["data"][0] for each in (array, mapped))
     mode = "r+" if mapped.mode == "w+" else mapped.mode
-    file = Call(np.memmap, mapped.filename, "u1", mode, mapped.offset, mapped.nbytes)
+    file = UnpickledAsCall(np.memmap, mapped.filename, "u1", mode, mapped.offset, mapped.nbytes)
     return np.ndarray, (array.shape, array.dtype, file, first - start, array.strides)
 
 
-class _Call:
+class _MemmappedCall:
     """A call that is pickled for a worker with joblib's rules for arrays."""
 
     def __init__(self, call: Callable[[], object], files: _MappedFiles, version: calls.Version) -> None:
@@ -408,7 +408,11 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
                     self._files.use(pool)
             on_result = functools.partial(self._finish_batch, self._workers.publisher, done)
             return self._pool.apply_async(
-                _Call(func, self._files, self._version), (), {}, on_result, lambda error: done((None, error))
+                _MemmappedCall(func, self._files, self._version),
+                (),
+                {},
+                on_result,
+                lambda error: done((None, error)),
             )
         # On a cluster, pass the batch as an argument, because only arguments are searched for `_SentOnce` pickles.
         batch = func if self._sent_once is None else self._sent_once.changed(func)

@@ -48,7 +48,7 @@ from coterie._distributed.imports import Program
 from coterie._distributed.tasks import ENTRY, VERSIONS, failure_in, size_of, unfit
 from coterie._pool import cpus
 from coterie._pool.progress import INTERVAL, Watcher
-from coterie._serialization.reducing import Call
+from coterie._serialization.reducing import UnpickledAsCall
 from coterie.exceptions import ConfigError, UnavailableError, WorkerDiedError
 
 # Seconds that a cluster may take to answer.
@@ -191,7 +191,7 @@ class _Modules(distributed.WorkerPlugin):  # type: ignore[misc,unused-ignore]
     """Sends modules to each worker before the worker receives instances of their classes."""
 
     def __init__(self, sources: imports.Sources) -> None:
-        self._pickled = pickle.dumps(Call(imports.offer, sources))
+        self._pickled = pickle.dumps(UnpickledAsCall(imports.offer, sources))
 
     def __reduce__(self) -> tuple[object, ...]:
         # Ignore `ImportError`, because otherwise a worker without Coterie installed would fail to start.

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from coterie._base.system import libraries, workers
 from coterie._coterie import PoolCore
-from coterie._serialization.reducing import Call, Reduced
+from coterie._serialization.reducing import Reduced, UnpickledAsCall
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -127,7 +127,7 @@ class SharedCopies:
         copy = self._copy(key, lambda: in_order.ravel().view("u1").data, owner, at_once=at_once)
         if copy is None:
             return None
-        buffer = Call(map_privately, pickle.PickleBuffer(copy))
+        buffer = UnpickledAsCall(map_privately, pickle.PickleBuffer(copy))
         return ndarray, (array.shape, array.dtype, buffer, 0, None, order)
 
     def share_view(self, view: memoryview, *, at_once: bool = False) -> memoryview:

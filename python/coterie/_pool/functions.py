@@ -25,7 +25,7 @@ from coterie._pool.failures import tblib_reducers
 from coterie._pool.reductions import Rules, is_value
 from coterie._pool.side_effects import SentDescriptors, SideEffectError, Transfer, refusing_reducers
 from coterie._serialization.namespaces import WorkerNamespace
-from coterie._serialization.reducing import CLUSTER_REDUCERS, Call, Reduced, Reducers, Take
+from coterie._serialization.reducing import CLUSTER_REDUCERS, Reduced, Reducers, Take, UnpickledAsCall
 
 if TYPE_CHECKING:
     from coterie._pool.copies import Array
@@ -388,7 +388,9 @@ class Dumper:
 def dump_call(function: Function, message: bytes | memoryview, *views: memoryview) -> Definition:
     """Pickle the call that rebuilds a function from its message. Views stay out of the pickle, and are returned."""
     arguments = (message, *views)
-    call = Call(function, *(each if type(each) is bytes else pickle.PickleBuffer(each) for each in arguments))
+    call = UnpickledAsCall(
+        function, *(each if type(each) is bytes else pickle.PickleBuffer(each) for each in arguments)
+    )
     pickled = pickle.dumps(call, pickle.HIGHEST_PROTOCOL, buffer_callback=lambda _: False)
     return pickled, [each for each in arguments if isinstance(each, memoryview)]
 

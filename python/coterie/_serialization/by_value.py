@@ -39,7 +39,7 @@ from coterie._serialization.introspection import (
     module_name,
 )
 from coterie._serialization.namespaces import WorkerNamespace
-from coterie._serialization.reducing import Call, Reduced, Reducers, Reduction, Take
+from coterie._serialization.reducing import Reduced, Reducers, Reduction, Take, UnpickledAsCall
 
 _DEFINITIONS = (FunctionType, type, introspection.Cached)
 _USES = ("LOAD_GLOBAL", "STORE_GLOBAL")
@@ -150,7 +150,7 @@ class Pickler(pickler.Pickler):
                 # The worker keeps the value that its initializer set. This process's value may not even be picklable.
                 del copies[name]
             elif id(value) in self._main.shared:
-                copies[name] = Call(inherited, self._main.shared[id(value)][0])
+                copies[name] = UnpickledAsCall(inherited, self._main.shared[id(value)][0])
             elif is_generator(value):
                 copies[name] = sent_generator(value)
             elif type(value) in _CONTAINERS and (reduced := self._main.reduce_sentinel(value)):

@@ -19,7 +19,7 @@ from coterie._serialization.fingerprints import ATOMS, read_attributes
 from coterie._serialization.initialized import record
 from coterie._serialization.introspection import Namespace, attribute, module_name, walk, wrapped
 from coterie._serialization.namespaces import WorkerNamespace
-from coterie._serialization.reducing import Call
+from coterie._serialization.reducing import UnpickledAsCall
 from coterie.exceptions import ConfigError
 
 # How many parts of a value, or elements of an array, are compared.
@@ -37,7 +37,7 @@ def find_readers(
     data = {
         name
         for name, value in copies.items()
-        if not issubclass(type(value), (Call, FunctionType, ModuleType, type))
+        if not issubclass(type(value), (UnpickledAsCall, FunctionType, ModuleType, type))
     }
     readers = {}
     for other in reached:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from coterie._base import kernels
 from coterie._serialization.introspection import Namespace, contents, globals_of, held, module_name, reached
-from coterie._serialization.reducing import Call
+from coterie._serialization.reducing import UnpickledAsCall
 
 if TYPE_CHECKING:
     from coterie._serialization.generators import Draws
@@ -107,14 +107,14 @@ def watch_generators(draws: Draws) -> None:
     draws.watch_initialized(each for value in values for each in Contents(value).generators)
 
 
-def sent_generator(generator: object) -> Call:
+def sent_generator(generator: object) -> UnpickledAsCall:
     """Return what to pickle for a random generator, so that it continues where the worker's last call left it."""
     stream = None
     if kernels.cell() is not None and not record().is_worker:
         from coterie._serialization.generators import stream_of  # only notebooks need it
 
         stream = stream_of(generator)
-    return Call(_received_generator, id(generator), pickle.dumps(generator), stream)
+    return UnpickledAsCall(_received_generator, id(generator), pickle.dumps(generator), stream)
 
 
 def _received_generator(address: int, pickled: bytes, stream: int | None) -> object:

@@ -19,7 +19,7 @@ Take = Callable[[pickle.PickleBuffer], bool]
 CLUSTER_REDUCERS: Reducers = {}
 
 
-class Call:
+class UnpickledAsCall:
     """An object that is unpickled as the result of a call."""
 
     def __init__(self, function: Callable[..., object], *arguments: object) -> None:

@@ -3,7 +3,7 @@
 # `_store` has `JobStore`: the registered functions, and the keys of their jobs.
 # A program's process: `_batches` turns calls into `_new_jobs`, which `_enqueuing` stores. `_steering` cancels and retries
 # jobs, and `_records` reads what is known of them.
-# The worker's process: `_worker` has a thread for each process, which `_processes` starts and watches by a `_plans.Plan`.
+# The worker's process: `_worker` has a thread for each process, which `_processes` starts and watches by a `_plans.StartupPlan`.
 # `_planning` makes that plan.
 # `_dispatching` takes the jobs for their slots. `_settling` begins each try and stores its end, of which `_events` tells
 # the log and `_metrics`. `_schedules` enqueues periodic jobs.

@@ -22,7 +22,7 @@ from coterie._serialization.settings.named import Selection
 from coterie._serialization.settings.snapshots import include_packages
 from coterie.exceptions import ConfigError
 from coterie.tasks import _logs, _modules
-from coterie.tasks._plans import Plan, StoreCopy, imported_global, loaded_store, registered_in
+from coterie.tasks._plans import StartupPlan, StoreCopy, imported_global, loaded_store, registered_in
 from coterie.tasks._store import JobStore, worker_client
 
 _POLICY = Policy("tasks.work({})", "each job runs in a new interpreter")
@@ -34,7 +34,7 @@ def plan_for(
     *,
     fork: bool = False,
     settings: Selection = True,
-) -> Plan:
+) -> StartupPlan:
     """Decide how the processes of a worker start. `loader` imports the store; by default, its module is looked for."""
     if fork and settings is not True:
         raise ConfigError(
@@ -42,7 +42,7 @@ def plan_for(
         )
     if fork:
         refuse_on_windows("a worker that forks", "set up each process in an around_process hook")
-        return Plan(forwards=not _is_portable(store.client))
+        return StartupPlan(forwards=not _is_portable(store.client))
     plan = _choose_start(store, loader)
     if settings is not False and plan.loader and loader is None:
         include_packages([plan.origin, *plan.modules])
@@ -53,8 +53,8 @@ def plan_for(
     return plan
 
 
-def _choose_start(store: JobStore, loader: Callable[[], JobStore] | None) -> Plan:
-    plan = Plan(forwards=not _is_portable(store.client))
+def _choose_start(store: JobStore, loader: Callable[[], JobStore] | None) -> StartupPlan:
+    plan = StartupPlan(forwards=not _is_portable(store.client))
     # A module that runs a member cannot be imported twice, because the member has a port and a directory.
     runs_member = plan.forwards and not context_of(store.client).capabilities.is_in_memory
     location = None if loader else _location_of(store)
@@ -101,7 +101,7 @@ def _default_client(store: JobStore) -> Client | None:
     return None if has_address or not _is_portable(store.client) else store.client
 
 
-def _with_surroundings(plan: Plan, store: JobStore, *, has_script: bool) -> Plan:
+def _with_surroundings(plan: StartupPlan, store: JobStore, *, has_script: bool) -> StartupPlan:
     plan.default_client = _default_client(store)
     plan.log_level = logging.root.level if logging.root.handlers else None
     plan.arguments = sys.argv
@@ -109,7 +109,7 @@ def _with_surroundings(plan: Plan, store: JobStore, *, has_script: bool) -> Plan
     return plan
 
 
-def _add_functions(plan: Plan, store: JobStore, location: _modules.TasksLocation) -> None:
+def _add_functions(plan: StartupPlan, store: JobStore, location: _modules.TasksLocation) -> None:
     """Add what the program may have registered after the import of `location`."""
     functions = [*store.process_hooks, *store.job_hooks, *(task.function for task in store.tasks.values())]
     modules = dict.fromkeys(

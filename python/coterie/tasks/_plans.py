@@ -35,7 +35,7 @@ _loaded: list[JobStore] = []
 
 
 @dataclass
-class Plan:
+class StartupPlan:
     """What a job's process needs in order to start."""
 
     #: Whether jobs enqueue through the worker, because its client cannot leave its process.

@@ -20,7 +20,7 @@ from coterie._base.borrowed import stdlib
 from coterie._base.system import trees
 from coterie.exceptions import WorkerDiedError
 from coterie.tasks import _child
-from coterie.tasks._plans import Plan
+from coterie.tasks._plans import StartupPlan
 from coterie.tasks._protocol import End, Progress, Start, decode_progress, encode_attempts
 from coterie.tasks._running import Outcome, Stage, exceeded, joined_trace, outcome_of
 from coterie.tasks._settling import START_DELAY, Ending, Try
@@ -80,7 +80,7 @@ class JobProcess:
     One thread owns it, and follows it with `next_report`. Other threads may call `submit`, `stop_job`, `request_stop` and `kill`.
     """
 
-    def __init__(self, store: JobStore, plan: Plan) -> None:
+    def __init__(self, store: JobStore, plan: StartupPlan) -> None:
         self._store = store
         self._plan = plan
         self.slots = plan.slots

@@ -1,6 +1,6 @@
 """The messages between a worker and a job's process, and the process's end of their pipe.
 
-The worker first sends a `Plan`. Each later message is a kind and its content:
+The worker first sends a `StartupPlan`. Each later message is a kind and its content:
 
 - From the worker: "run" with a list of `Attempt`, a "reply" to each call, "cancel" with a job of a process that has
   several slots, and "stop" when no job runs and none follows.
@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 from coterie._base.system.trees import Pipe, waiter_for
 from coterie.exceptions import StoppedError
-from coterie.tasks._plans import Plan
+from coterie.tasks._plans import StartupPlan
 from coterie.tasks._running import Outcome, Stage, flush_streams
 from coterie.tasks._store import Attempt, JobCall
 
@@ -75,7 +75,7 @@ class WorkerConnection:
 
     def __init__(self, pipe: Pipe) -> None:
         self.pipe = pipe
-        self.plan: Plan = pipe.recv()
+        self.plan: StartupPlan = pipe.recv()
         self._poll = waiter_for(pipe)
         self._sending = threading.Lock()
         # Held from a call to its reply.

@@ -12,7 +12,7 @@ from typing import Any, cast
 
 from coterie._base import simulated
 from coterie.tasks._draining import LocalScope
-from coterie.tasks._plans import Plan
+from coterie.tasks._plans import StartupPlan
 from coterie.tasks._running import Outcome, outcome_of
 from coterie.tasks._settling import Try
 from coterie.tasks._store import JobStore
@@ -27,7 +27,7 @@ class SimulatedJobProcess:
     refusal = ""
     warnings = ()
 
-    def __init__(self, store: JobStore, plan: Plan) -> None:
+    def __init__(self, store: JobStore, plan: StartupPlan) -> None:
         self._time_limit = plan.time_limit
         self._store = store
         self.jobs = 0

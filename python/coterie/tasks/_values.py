@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING, Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
+from coterie._base.tags import COLLECTIONS, Readers, untag
 from coterie._coterie import tagged_json
 
 if TYPE_CHECKING:
@@ -116,7 +117,7 @@ def decoded(value: bytes, read_job: Callable[[str], object] = str) -> dict[str, 
     """
     if has_tags := value.startswith(_TAGGED_JOB):
         readers = _READERS | {"job": read_job}
-        job = _from_json(value, json.JSONDecoder(object_hook=functools.partial(_untag, readers)))
+        job = _from_json(value, json.JSONDecoder(object_hook=functools.partial(untag, "~", readers)))
     else:
         job = _from_json(value, _DECODER)
     if (
@@ -202,15 +203,6 @@ def _read_clock(kind: type[Any], text: str, fold: int, zone: str | None) -> obje
     return value.replace(fold=fold, tzinfo=value.tzinfo if zone is None else ZoneInfo(zone))
 
 
-def _untag(readers: dict[str, Callable[[Any], object]], content: dict[str, Any]) -> object:
-    if len(content) != 1 or not (key := next(iter(content))).startswith("~"):
-        return content
-    try:
-        return readers[key[1:]](content[key])
-    except (ArithmeticError, AttributeError, LookupError, OSError, TypeError, ValueError) as error:
-        raise ValueError(f"a value with the tag {key!r} cannot be read here: {error!r}") from error
-
-
 _WRITERS: dict[type, Callable[[Any], object]] = {
     set: _write_set,
     frozenset: _write_set,
@@ -222,11 +214,9 @@ _WRITERS: dict[type, Callable[[Any], object]] = {
     time: lambda value: _write_clock(time, value),
     timedelta: lambda value: [value.days, value.seconds, value.microseconds],
 }
-_READERS: dict[str, Callable[[Any], object]] = {
-    "tuple": tuple,
+_READERS: Readers = {
+    **COLLECTIONS,
     "dict": lambda flat: dict(zip(flat[::2], flat[1::2], strict=True)),
-    "set": set,
-    "frozenset": frozenset,
     "bytes": lambda text: base64.b64decode(text, validate=True),
     "uuid": UUID,
     "decimal": Decimal,
@@ -236,4 +226,4 @@ _READERS: dict[str, Callable[[Any], object]] = {
     "timedelta": lambda parts: timedelta(*parts),
 }
 _DECODER = json.JSONDecoder()
-_TAG_DECODER = json.JSONDecoder(object_hook=functools.partial(_untag, _READERS))
+_TAG_DECODER = json.JSONDecoder(object_hook=functools.partial(untag, "~", _READERS))

@@ -23,7 +23,7 @@ from coterie._pool import cpus
 from coterie.exceptions import ConfigError, CoterieError, StoppedError, TaskError
 from coterie.tasks._counts import log_jobs_left
 from coterie.tasks._dispatching import Dispatcher, Supervision
-from coterie.tasks._plans import Plan
+from coterie.tasks._plans import StartupPlan
 from coterie.tasks._processes import STOP_INTERVAL, JobProcess
 from coterie.tasks._results import INTERVAL
 from coterie.tasks._schedules import Scheduler
@@ -62,7 +62,7 @@ class Options(NamedTuple):
 class _Source:
     """A queue that a worker takes jobs from."""
 
-    def __init__(self, store: JobStore, plan: Plan, aborted: threading.Event) -> None:
+    def __init__(self, store: JobStore, plan: StartupPlan, aborted: threading.Event) -> None:
         self.store = store
         self.plan = plan
         self.scheduler = Scheduler(store)
@@ -135,7 +135,7 @@ def log_store(store: JobStore) -> None:
     _log.info("taking the jobs of %r from %r", store, store.client)
 
 
-def run_worker(plans: dict[JobStore, Plan], options: Options) -> None:
+def run_worker(plans: dict[JobStore, StartupPlan], options: Options) -> None:
     """Run a `Worker`, and another one whenever the client goes on with a restored or new cluster."""
     while True:
         try:
@@ -149,9 +149,9 @@ class Worker:
 
     def __init__(
         self,
-        plans: dict[JobStore, Plan],
+        plans: dict[JobStore, StartupPlan],
         options: Options,
-        new_process: Callable[[JobStore, Plan], _Process] = JobProcess,
+        new_process: Callable[[JobStore, StartupPlan], _Process] = JobProcess,
     ) -> None:
         self._options = options
         self._new_process = new_process

@@ -250,16 +250,16 @@ pub fn replicated_scenario(seed: u64) -> ReplicatedScenario {
     // A store's snapshots include its history, and each chunk waits for the previous one. If a transfer took
     // longer than the progress bound, a quorum that needs the snapshot would miss the bound.
     raft.chunk_bytes *= 64;
-    let insistence = [0, 24][random.below(2) as usize];
+    let writes_after_timeout = [0, 24][random.below(2) as usize];
     // A member outside the healed quorum may lead while it loses messages. With one message in flight, it
     // commits only twenty entries per second, and insistent clients queue more than their timeout allows.
     let stays_lossy =
         |fault: &Fault| matches!(fault.kind, FaultKind::Drop { .. }) && fault.length == Duration::MAX;
-    if insistence > 0 && bare.world.faults.faults.iter().any(stays_lossy) {
+    if writes_after_timeout > 0 && bare.world.faults.faults.iter().any(stays_lossy) {
         raft.in_flight_messages_max = raft.in_flight_messages_max.max(4);
     }
     let replica = ReplicaSettings { raft, ..ReplicaSettings::default() };
-    let clients = ClientWorkload { operations, insistence, ..ClientWorkload::default() };
+    let clients = ClientWorkload { operations, writes_after_timeout, ..ClientWorkload::default() };
     ReplicatedScenario { world: bare.world, replica, clients, orders: Some(bare.clients.orders()) }
 }
 

@@ -26,7 +26,7 @@ from coterie._serialization import introspection
 from coterie._serialization.fingerprints import ATOMS, Contents, Fingerprint, is_generator
 from coterie._serialization.initialized import record, sent_generator
 from coterie._serialization.namespaces import WorkerNamespace
-from coterie._serialization.reducing import Call
+from coterie._serialization.reducing import UnpickledAsCall
 from coterie.exceptions import ConfigError
 
 _MISSING = object()
@@ -244,7 +244,7 @@ class Snapshot:
             except Exception as error:  # noqa: BLE001 - whatever a user's class raises
                 reason = str(error)
         if reason is not None:
-            pickled = pickle.dumps(Call(_Unsent, str(variable), reason))
+            pickled = pickle.dumps(UnpickledAsCall(_Unsent, str(variable), reason))
         change = (*variable, next(_serial_numbers), pickled)
         # A newer function is pickled together with its globals, which may change too.
         if reason is not None or all(id(each) in self._inherited for each in fingerprint.contents.code):

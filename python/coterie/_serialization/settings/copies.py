@@ -17,7 +17,7 @@ from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 from coterie._base.inspection.objects import list_slots, read_namespace
-from coterie._serialization.reducing import Call
+from coterie._serialization.reducing import UnpickledAsCall
 from coterie._serialization.settings.digests import digest_value
 from coterie._serialization.settings.places import Place, Places
 from coterie._serialization.settings.values import Scope, is_immutable
@@ -66,7 +66,7 @@ class Copier:
         modules = list(modules)
         self.places = Places(modules, scope)
         #: Stands for the worker's side in a pickle.
-        self.counterparts = Call(Counterparts, modules, scope)
+        self.counterparts = UnpickledAsCall(Counterparts, modules, scope)
         self._scope = scope
         self._named = named
         self._references: dict[int, Reference] = {}

@@ -13,7 +13,7 @@ from coterie._base.inspection.objects import read_namespace, stored_attributes
 from coterie._serialization import by_value, introspection
 from coterie._serialization.fingerprints import ATOMS, is_generator
 from coterie._serialization.namespaces import WorkerNamespace
-from coterie._serialization.reducing import Call, Reduction
+from coterie._serialization.reducing import Reduction, UnpickledAsCall
 from coterie._serialization.settings.copies import Copier, Counterparts, Reference
 from coterie._serialization.settings.digests import digest_value
 from coterie._serialization.settings.places import Place
@@ -110,9 +110,9 @@ class Sender:
         self._last = thing
         if name := self._earlier.get(id(thing)):
             self.generators[self._name] |= self.generators[name]
-            return Call(_read_global, self._module, name)
+            return UnpickledAsCall(_read_global, self._module, name)
         if place := self._find_in_library(thing):
-            return Call(_read_global, *place)
+            return UnpickledAsCall(_read_global, *place)
         if reduced := self._copier.reduce(thing):
             return Reduction(reduced)
         if type(thing) is object:  # a sentinel without a name
@@ -146,7 +146,7 @@ class Sender:
             return None
         self._open_functions.add(function)
         try:
-            return Call(_find_function, self._copier.counterparts, reference, self._dump(function))
+            return UnpickledAsCall(_find_function, self._copier.counterparts, reference, self._dump(function))
         finally:
             self._open_functions.remove(function)
 

@@ -37,7 +37,7 @@ from coterie.testing._actors.reports import report
 from coterie.testing._actors.simulator.events import Site, origin, place_of, site_of
 from coterie.testing._actors.simulator.models import Models
 from coterie.testing._actors.simulator.objects import is_a, is_users
-from coterie.testing._actors.simulator.plans import FixedPlan, Plan
+from coterie.testing._actors.simulator.plans import FaultPlan, FixedPlan
 from coterie.testing._actors.simulator.scheduler import EPOCH, StuckError
 from coterie.testing._actors.simulator.simulation import FINISHES, Simulation, become, current, monitor
 from coterie.testing._actors.simulator.watchdog import Watchdog
@@ -190,7 +190,7 @@ class Runner(contextlib.ExitStack):
     def run(
         self,
         seed: int,
-        plan: Callable[[], Plan],
+        plan: Callable[[], FaultPlan],
         *,
         effects: Callable[[Simulation], Effects] | None = None,
         finds_escapes: bool = False,
@@ -259,7 +259,7 @@ class Runner(contextlib.ExitStack):
     def _run(
         self,
         seed: int,
-        plan: Plan,
+        plan: FaultPlan,
         new_effects: Callable[[Simulation], Effects] | None,
         *,
         finds_escapes: bool,

@@ -27,7 +27,14 @@ from coterie.testing._actors.reports.playing import player_of
 from coterie.testing._actors.runs import Run, Runner
 from coterie.testing._actors.shrinking import Failed, Shrinker
 from coterie.testing._actors.simulator.models import Models, is_model
-from coterie.testing._actors.simulator.plans import KINDS, ActorFault, FaultKind, FixedPlan, Plan, RandomPlan
+from coterie.testing._actors.simulator.plans import (
+    KINDS,
+    ActorFault,
+    FaultKind,
+    FaultPlan,
+    FixedPlan,
+    RandomPlan,
+)
 from coterie.testing._actors.verdicts import OUTSIDE, Evidence, difference
 from coterie.testing._runner import SHRINK, Case, Reason, decorator
 
@@ -350,7 +357,7 @@ class _ActorTest:
 
     def _run_seed(self, seed: int, *, finds_escapes: bool = False) -> Run:
         __tracebackhide__ = True
-        plan: Callable[[], Plan] = functools.partial(
+        plan: Callable[[], FaultPlan] = functools.partial(
             RandomPlan, seed, self._kinds, self._seconds, self._pause
         )
         return self._runner.run(seed, plan, finds_escapes=finds_escapes)

@@ -30,7 +30,7 @@ from coterie.testing._actors.simulator.simulation import (
     Simulation,
     current,
     make_interruptible,
-    really,
+    outside_simulation,
     site_of_error,
 )
 
@@ -485,7 +485,7 @@ class ActorWorld:
         needs psycopg 3.2 or later. Its reset restores rows and sequences, but undoes no change of the schema other
         than new tables, and leaves out foreign tables, large objects and the tables of extensions.
         """
-        with really():
+        with outside_simulation():
             self._resets.add(database)
 
     def play(self) -> Player:

@@ -20,7 +20,7 @@ pub struct ClientWorkload {
     pub timeout: Duration,
     /// After a timeout, a client sends up to this many extra writes to the same member, without waiting for
     /// answers. These writes make an isolated leader's log longer than the other members' logs. Default 0.
-    pub insistence: u64,
+    pub writes_after_timeout: u64,
 }
 
 /// A kind of client operation.
@@ -73,7 +73,7 @@ impl Default for ClientWorkload {
             operations: ClientOperation::ALL.map(|(kind, _)| kind).to_vec(),
             keys: 10,
             timeout: Duration::from_millis(500),
-            insistence: 0,
+            writes_after_timeout: 0,
         }
     }
 }

@@ -24,7 +24,7 @@ from coterie._cluster.recipes.pickling.shapes import Shape, ShapeError, Unconver
 from coterie.exceptions import ConfigError
 
 #: The name of a method, and its arguments.
-Call = tuple[str, Arguments, Keywords]
+MethodCall = tuple[str, Arguments, Keywords]
 
 CODECS: dict[str, tuple[Callable[[object, type], bytes], Callable[[bytes, type], Any]]] = {
     "pickle": (pickles.dumps, pickles.loads),
@@ -32,7 +32,7 @@ CODECS: dict[str, tuple[Callable[[object, type], bytes], Callable[[bytes, type],
 }
 
 # A no-op call that works for every class, and that earlier releases can apply too.
-_NO_CHANGE: Final[Call] = "__getattribute__", ("__class__",), {}
+_NO_CHANGE: Final[MethodCall] = "__getattribute__", ("__class__",), {}
 
 
 class Codec:
@@ -109,7 +109,7 @@ class CallCodec:
         #: Whether calls are applied on a best-effort basis even if they came from different code, as during a replay.
         self.is_forced = False
         # The latest command of this process with its loaded call, until that is applied.
-        self._loaded: dict[bytes, Call] = {}
+        self._loaded: dict[bytes, MethodCall] = {}
 
     def encode(self, method: str, args: Arguments, named: Keywords) -> bytes:
         """Return a call of a method as bytes."""
@@ -149,7 +149,7 @@ class CallCodec:
             # Check that the whole state is readable. A process with different code may need a snapshot from this one.
             copy_of(state)
 
-    def decode(self, command: bytes, unconverted: Unconverted | None = None) -> Call:
+    def decode(self, command: bytes, unconverted: Unconverted | None = None) -> MethodCall:
         """Return the call in a command, or raise `CannotFollowError`."""
         try:
             call = self._loaded.pop(command, None) if unconverted is None else None
@@ -165,7 +165,7 @@ class CallCodec:
             return _NO_CHANGE
         return method, args, named
 
-    def check_fields(self, command: bytes, call: Call, state: object, remedy: str = REPLAY_IT) -> bool:
+    def check_fields(self, command: bytes, call: MethodCall, state: object, remedy: str = REPLAY_IT) -> bool:
         """Return whether a call may compare fields. Raise `CannotFollowError` if the caller's fields differ."""
         if not (shapes := self._compared_shapes(command, call, state)):
             return False
@@ -177,7 +177,7 @@ class CallCodec:
                 raise CannotFollowError(reason, remedy)
         return True
 
-    def _compared_shapes(self, command: bytes, call: Call, state: Any) -> dict[str, Shape]:
+    def _compared_shapes(self, command: bytes, call: MethodCall, state: Any) -> dict[str, Shape]:
         """Return this process's shapes of the classes whose instances a call may compare by their fields."""
         if self._codec.name != "pickle" or not pickles.shapes_in(command):
             return {}

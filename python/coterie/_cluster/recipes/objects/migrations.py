@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from coterie._base.inspection.objects import slots_of
 from coterie._cluster.recipes.objects.attributes import attributes_of
 from coterie._cluster.recipes.objects.definitions import Definition
-from coterie._cluster.recipes.objects.encoding import Call, CallCodec, Codec
+from coterie._cluster.recipes.objects.encoding import CallCodec, Codec, MethodCall
 from coterie._cluster.recipes.objects.errors import DEPLOY, LOCAL_ERRORS, STORE_IT, CannotFollowError
 from coterie._cluster.recipes.objects.records import Snapshot, tag_of, unpacked, version_of
 from coterie._cluster.recipes.pickling import pickles
@@ -149,7 +149,7 @@ class Migration:
         elif not (self._calls.is_forced or (is_same and (self.is_of_earlier_version or not commands))):
             raise CannotFollowError(reason)
 
-    def _runs_comparisons(self, calls: list[Call], state: Any) -> bool:
+    def _runs_comparisons(self, calls: list[MethodCall], state: Any) -> bool:
         """Return whether calls of a list or a deque compare more than plain data, and so run the program's code."""
         methods = {method for method, _, _ in calls}
         values = [value for _, args, _ in calls for value in args]

@@ -12,7 +12,7 @@ from coterie._cluster.client.arguments import applying, refused, whole_number
 from coterie._cluster.recipes.objects.attributes import attributes_of
 from coterie._cluster.recipes.objects.class_attributes import checked_names
 from coterie._cluster.recipes.objects.definitions import Definition
-from coterie._cluster.recipes.objects.encoding import CODECS, Call, CallCodec, Codec
+from coterie._cluster.recipes.objects.encoding import CODECS, CallCodec, Codec, MethodCall
 from coterie._cluster.recipes.objects.errors import DEPLOY, LOCAL_ERRORS, CannotFollowError
 from coterie._cluster.recipes.objects.histories import History, interval_for
 from coterie._cluster.recipes.objects.methods import Arguments, Keywords
@@ -138,7 +138,7 @@ class Replica:
                 )
         return outcomes
 
-    def _calls_in(self, batch: bytes) -> list[Call]:
+    def _calls_in(self, batch: bytes) -> list[MethodCall]:
         """Return the calls to apply next, or raise `CannotFollowError` before any of them has an effect."""
         calls = []
         compares = False
@@ -152,7 +152,7 @@ class Replica:
             self.history.compared = self.history.commands + len(calls)
         return calls
 
-    def run(self, state: object, call: Call) -> Outcome:
+    def run(self, state: object, call: MethodCall) -> Outcome:
         """Run a call on a state."""
         method, args, named = call
         # While `applying.name` is set, this thread's requests to the cluster are refused.
@@ -168,7 +168,7 @@ class Replica:
         finally:
             applying.name = ""
 
-    def answer(self, state: object, call: Call, outcome: Outcome) -> Outcome:
+    def answer(self, state: object, call: MethodCall, outcome: Outcome) -> Outcome:
         """Prepare the outcome of a call that has just run for its caller."""
         method, args, _ = call
         if outcome.error is not None:

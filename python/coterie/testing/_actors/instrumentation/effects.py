@@ -24,7 +24,7 @@ from coterie.testing._actors.instrumentation.accesses import (
     rebound_names,
 )
 from coterie.testing._actors.instrumentation.values import Values
-from coterie.testing._actors.simulator.events import Event, Site
+from coterie.testing._actors.simulator.events import Site, ThreadEvent
 from coterie.testing._actors.simulator.objects import contents_of, has_state, is_a, is_users
 from coterie.testing._actors.simulator.plans import MOMENTS, Step
 from coterie.testing._actors.simulator.scheduler import Thread
@@ -92,7 +92,7 @@ class _Position:
     #: The latest point, and the one that began the statement of an interruptible function.
     point: Point
     statement: Point
-    event: Event | None = None
+    event: ThreadEvent | None = None
     #: Whether that statement uses something shared, and whether one of its calls has done so already.
     is_shared: bool = False
     has_acted: bool = False

@@ -9,7 +9,7 @@ from types import FrameType, ModuleType
 from typing import Any
 
 from coterie.testing._actors.instrumentation.accesses import Access, reader_of
-from coterie.testing._actors.simulator.events import Event, Kind, Site
+from coterie.testing._actors.simulator.events import Kind, Site, ThreadEvent
 from coterie.testing._actors.simulator.objects import COLLECTIONS, UNKNOWN, is_a, shown
 from coterie.testing._actors.simulator.scheduler import Thread
 from coterie.testing._actors.simulator.simulation import Simulation
@@ -76,7 +76,7 @@ class Values:
 
     def _record(self, kind: Kind, value: _Value, subjects: set[object]) -> None:
         now = self._simulation.scheduler.now
-        event = Event(now, value.thread.name, kind, value.site, value.expression, outcome=value.text)
+        event = ThreadEvent(now, value.thread.name, kind, value.site, value.expression, outcome=value.text)
         event.subjects = frozenset(subjects - {None})
         self._simulation.events.append(event)
 

@@ -12,7 +12,7 @@ from coterie import _coterie
 from coterie._cluster.client.connections import refuse_pickling
 from coterie._cluster.client.keys import encoded
 from coterie.exceptions import ConfigError, StoppedError
-from coterie.testing._actors.simulator.events import Event, Grant
+from coterie.testing._actors.simulator.events import Grant, ThreadEvent
 from coterie.testing._actors.simulator.scheduler import (
     MICROSECOND,
     NEVER,
@@ -59,7 +59,7 @@ class _Answer:
     def __init__(
         self,
         simulation: Simulation,
-        event: Event,
+        event: ThreadEvent,
         future: asyncio.Future[Any] | None,
         wrap: Callable[[Any], Any] | None,
     ) -> None:
@@ -192,7 +192,9 @@ class SimulatedCore:
             has_arrived: list[bool] = []
             delay(lambda: has_arrived.append(True))
             simulation.scheduler.wait(thread, lambda: has_arrived)
-        event = Event(simulation.scheduler.now, thread.name, "request", site, name, arguments, is_internal)
+        event = ThreadEvent(
+            simulation.scheduler.now, thread.name, "request", site, name, arguments, is_internal
+        )
         answer = _Answer(simulation, event, None if to is None else to[1], wrap)
         handle = start((simulation.scheduler.answers, answer))
         if self._host:
@@ -324,7 +326,7 @@ class SimulatedHold:
     def wait_lost(self, timeout: float | None, to: _Target | None = None) -> bool | None:
         simulation = self._core.simulation
         if to is not None:
-            event = Event(simulation.scheduler.now, "", "request", None)  # no report shows it
+            event = ThreadEvent(simulation.scheduler.now, "", "request", None)  # no report shows it
             self._compiled.wait_lost(
                 None, (simulation.scheduler.answers, _Answer(simulation, event, to[1], None))
             )

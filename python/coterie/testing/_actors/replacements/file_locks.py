@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from coterie._base.system import files
 from coterie.testing._actors.simulator.scheduler import Process
-from coterie.testing._actors.simulator.simulation import Simulation, current, really
+from coterie.testing._actors.simulator.simulation import Simulation, current, outside_simulation
 
 # The bits of an operation, which are the same on all systems.
 _SHARED = 1
@@ -67,7 +67,7 @@ def _file_of(descriptor: int) -> tuple[int, int] | None:
 
 def _take(descriptor: int, *, is_shared: bool) -> bool:
     """Try to take a lock, and return whether the application's own call would now return at once."""
-    with really(), contextlib.suppress(OSError):
+    with outside_simulation(), contextlib.suppress(OSError):
         return files.try_lock(descriptor, shared=is_shared)
     return True
 
@@ -78,5 +78,5 @@ def _free(claims: dict[int, _Claim], descriptor: int, claim: _Claim) -> None:
     del claims[descriptor]
     # The descriptor may have been closed, and its number used again.
     if _file_of(descriptor) == claim.file:
-        with really(), contextlib.suppress(OSError):
+        with outside_simulation(), contextlib.suppress(OSError):
             files.unlock(descriptor)

@@ -18,7 +18,7 @@ from coterie._cluster.connect.urls import simulated_import
 from coterie.exceptions import CoterieError
 from coterie.testing._actors.replacements import patches
 from coterie.testing._actors.replacements.fixtures import ImportStore
-from coterie.testing._actors.simulator.simulation import become, current, really
+from coterie.testing._actors.simulator.simulation import become, current, outside_simulation
 
 
 class _Importing(threading.local):
@@ -60,7 +60,7 @@ class Imports:
             self._exposed.add(name)
         if current.thread is None or target is not None or name in self._imported:
             return None
-        with really():
+        with outside_simulation():
             finders = (it for it in [*sys.meta_path] if hasattr(it, "find_spec"))
             spec = next(filter(None, (it.find_spec(name, path, None) for it in finders)), None)
         if spec is not None and hasattr(spec.loader, "exec_module"):

@@ -19,8 +19,8 @@ from coterie.exceptions import CoterieError
 from coterie.testing._actors.replacements.databases.statements import ROWS_MAX, keyword_of
 from coterie.testing._actors.simulator.events import (
     Effect,
-    Event,
     Site,
+    ThreadEvent,
     origin_of,
     place_of,
     site_of,
@@ -95,7 +95,7 @@ def source_of(site: Site | None) -> str:
     return source if len(source) <= _SOURCE_MAX else f"{source[:_SOURCE_MAX]}…"
 
 
-def _note(event: Event) -> str:
+def _note(event: ThreadEvent) -> str:
     """Describe a request and its outcome."""
     name = event.text
     outcome = event.outcome
@@ -121,12 +121,12 @@ def _note(event: Event) -> str:
     return f"{request} {_result(name, outcome)}"
 
 
-def _writes_of(transaction: Event) -> dict[object, object]:
+def _writes_of(transaction: ThreadEvent) -> dict[object, object]:
     steps: Any = transaction.arguments[1]
     return {step[1]: step[2] if step[0] == "put" else None for step in steps if step[0] != "get"}
 
 
-def _deed_of(event: Event) -> Deed | None:
+def _deed_of(event: ThreadEvent) -> Deed | None:
     """Return what a request has done, if it matters."""
     name = event.text
     outcome: Any = event.outcome
@@ -142,7 +142,7 @@ def _deed_of(event: Event) -> Deed | None:
     return _read_of(event) or _write_of(event)
 
 
-def _read_of(event: Event) -> Deed | None:
+def _read_of(event: ThreadEvent) -> Deed | None:
     """Describe a request that changes no key of the user's."""
     key: Any = event.arguments[0] if event.arguments else ""
     match event.text:
@@ -159,7 +159,7 @@ def _read_of(event: Event) -> Deed | None:
             return None
 
 
-def _write_of(event: Event) -> Deed | None:
+def _write_of(event: ThreadEvent) -> Deed | None:
     name = event.text
     if name not in _WRITES or _result(name, event.outcome) != "succeeded":
         return None
@@ -176,7 +176,7 @@ def _keys(*keys: Any) -> frozenset[object]:
     return frozenset(map(encoded, keys))
 
 
-def _sql_of(event: Event) -> str:
+def _sql_of(event: ThreadEvent) -> str:
     """Return a statement with its values, without the lists of columns that an ORM spells out."""
     sql = re.sub(r'"\w+"\.|"', "", " ".join(event.text.split()))
     if len(sql) > _SQL_MAX:
@@ -191,7 +191,7 @@ def _sql_of(event: Event) -> str:
     )
 
 
-def _sql_note(event: Event) -> str:
+def _sql_note(event: ThreadEvent) -> str:
     outcome = event.outcome
     if event.is_late:
         return f"{_sql_of(event)} waits for a lock"
@@ -228,7 +228,7 @@ def _result(name: str, outcome: Any) -> str:
     return "succeeded"
 
 
-def rows_of(events: Sequence[Event]) -> list[Row]:
+def rows_of(events: Sequence[ThreadEvent]) -> list[Row]:
     """Return the events that the user's code explains, with the requests of a statement in its row."""
     rows: list[Row] = []
     for event in events:
@@ -252,7 +252,7 @@ def rows_of(events: Sequence[Event]) -> list[Row]:
     return rows
 
 
-def _matters_without_site(event: Event) -> bool:
+def _matters_without_site(event: ThreadEvent) -> bool:
     """Return whether a report shows a request that a library has made for the user's code."""
     if event.kind != "request":
         return False
@@ -263,7 +263,7 @@ def _matters_without_site(event: Event) -> bool:
     )
 
 
-def _row_for(event: Event, rows: list[Row]) -> Row:
+def _row_for(event: ThreadEvent, rows: list[Row]) -> Row:
     """Return the last row if an event continues it, and otherwise add one."""
     if not (rows and _continues(rows[-1], event)):
         rows.append(Row(event.time, event.thread, event.site, ""))
@@ -271,7 +271,7 @@ def _row_for(event: Event, rows: list[Row]) -> Row:
     return rows[-1]
 
 
-def _add_sql(event: Event, rows: list[Row]) -> None:
+def _add_sql(event: ThreadEvent, rows: list[Row]) -> None:
     row = _row_for(event, rows)
     row.notes.append(note := _sql_note(event))
     keyword = keyword_of(event.text)
@@ -293,7 +293,7 @@ def _add_sql(event: Event, rows: list[Row]) -> None:
         row.deeds.append(Deed(f"run {note.replace(' returned ', ', which returned ')}", is_write, subjects))
 
 
-def _add_access(event: Event, rows: list[Row]) -> None:
+def _add_access(event: ThreadEvent, rows: list[Row]) -> None:
     """Add a value to the row of its statement. A change is noticed only when the statement has ended."""
     row = next((it for it in reversed(rows[-_ROWS:]) if _continues(it, event)), None) or _row_for(event, rows)
     is_write = event.kind == "write"
@@ -308,7 +308,7 @@ def _add_access(event: Event, rows: list[Row]) -> None:
         row.deeds.append(Deed(deed, is_write, event.subjects))
 
 
-def _incident(event: Event, rows: list[Row]) -> Row:
+def _incident(event: ThreadEvent, rows: list[Row]) -> Row:
     """Return the row of a fault, a start or an end."""
     is_within = bool(rows) and _continues(rows[-1], event)
     if event.site is None:
@@ -324,11 +324,11 @@ def _incident(event: Event, rows: list[Row]) -> Row:
     return Row(event.time, event.thread, event.site, text, event.kind.startswith("fault"), event.effect)
 
 
-def _continues(row: Row, event: Event) -> bool:
+def _continues(row: Row, event: ThreadEvent) -> bool:
     return not row.text and _is_at(row, event)
 
 
-def _is_at(row: Row, event: Event) -> bool:
+def _is_at(row: Row, event: ThreadEvent) -> bool:
     return row.thread == event.thread and row.site == event.site
 
 
@@ -428,7 +428,7 @@ def _sites(thread: Thread) -> Iterator[Site]:
             yield site
 
 
-def _reason(simulation: Simulation, request: Event | None) -> str:
+def _reason(simulation: Simulation, request: ThreadEvent | None) -> str:
     if request is None or request.is_answered or request.is_internal:
         return ""
     name: Any = request.arguments[0] if request.arguments else ""

@@ -44,7 +44,7 @@ class Site(NamedTuple):
 
 
 @dataclass(slots=True)
-class Event:
+class ThreadEvent:
     """Something that a thread has done, or that has happened to it."""
 
     time: int

@@ -119,7 +119,7 @@ class Step(NamedTuple):
         return self.site, self.action
 
 
-class Plan(Protocol):
+class FaultPlan(Protocol):
     """The faults of one run."""
 
     #: Whether faults may strike between two steps, too.

@@ -23,12 +23,12 @@ from coterie.exceptions import (
     UnavailableError,
     UnknownOutcomeError,
 )
-from coterie.testing._actors.simulator.events import Effect, Event, Grant, Kind, Site, origin, origin_of
+from coterie.testing._actors.simulator.events import Effect, Grant, Kind, Site, ThreadEvent, origin, origin_of
 from coterie.testing._actors.simulator.leases import Leases
 from coterie.testing._actors.simulator.models import Models
 from coterie.testing._actors.simulator.monitoring import Monitor
 from coterie.testing._actors.simulator.outcomes import Escape, Outcomes
-from coterie.testing._actors.simulator.plans import ActorFault, Plan, Step, described
+from coterie.testing._actors.simulator.plans import ActorFault, FaultPlan, Step, described
 from coterie.testing._actors.simulator.scheduler import (
     MICROSECOND,
     NEVER,
@@ -79,7 +79,7 @@ def become(simulation: Simulation, thread: Thread | None) -> None:
 
 
 @contextlib.contextmanager
-def really() -> Iterator[None]:
+def outside_simulation() -> Iterator[None]:
     """Give the calling thread the real clocks, locks and drivers during a ``with`` block."""
     thread = current.thread
     current.thread = None
@@ -180,12 +180,12 @@ class Simulation:
     """The state of one run."""
 
     def __init__(
-        self, seed: int, plan: Plan, seconds: float, test: Callable[[Simulation], Process], epoch: int
+        self, seed: int, plan: FaultPlan, seconds: float, test: Callable[[Simulation], Process], epoch: int
     ) -> None:
         self.seed = seed
         self.plan = plan
         self.scheduler = Scheduler(test(self), self._endless, epoch)
-        self.events: list[Event] = []
+        self.events: list[ThreadEvent] = []
         #: Finds the parts of steps, if the run needs them.
         self.tracer: Tracer | None = None
         #: The code that the test has named as atomic.
@@ -285,7 +285,7 @@ class Simulation:
         """Add an event."""
         revision = self.scheduler.cluster.revision
         self.events.append(
-            Event(self.scheduler.now, thread, kind, site, text, effect=effect, revision=revision)
+            ThreadEvent(self.scheduler.now, thread, kind, site, text, effect=effect, revision=revision)
         )
 
     def note_escape(self, site: Site | None, problem: str, reason: Reason | None = None) -> None:
@@ -509,7 +509,7 @@ class Simulation:
             thread.deadline = self.scheduler.now + nanoseconds(delay)
         vars(real)["run"] = functools.partial(self._run, thread, real.run)
         # Starting a thread waits for it, which must happen in real time.
-        with really():
+        with outside_simulation():
             self.scheduler.start(thread)
 
     def _run(self, thread: Thread, run: Callable[[], None]) -> None:

@@ -52,12 +52,12 @@ pub(super) struct HistoryPlan<A> {
     others: Vec<u32>,
     /// The number of bits needed in each of the search's bit sets.
     pub(super) width: usize,
-    foresight: Option<Foresight>,
+    upcoming: Option<UpcomingReads>,
 }
 
 /// Look-ahead data for models whose states only grow. For each event, it identifies the upcoming reads.
 #[derive(Clone, Debug)]
-struct Foresight {
+struct UpcomingReads {
     /// The pure operations as `(read, clear)` pairs, in the order of their answers. `clear` is the first
     /// event by which every [reset](Model::resets) that could precede `read` has completed.
     reads: Vec<(u32, u32)>,
@@ -112,13 +112,13 @@ impl<A: Copy + Ord> HistoryPlan<A> {
             width: unknown.len(),
             known,
             unknown,
-            foresight: None,
+            upcoming: None,
         };
-        plan.foresight = model.grows().then(|| plan.resets_ahead(model));
+        plan.upcoming = model.grows().then(|| plan.upcoming_reads(model));
         plan.overlap(pending_max).then_some(plan)
     }
 
-    fn resets_ahead<M: Model<Action = A>>(&self, model: &M) -> Foresight {
+    fn upcoming_reads<M: Model<Action = A>>(&self, model: &M) -> UpcomingReads {
         // The resets in the order of their calls, each with the first event by which it has completed.
         let answered = (0..).zip(&self.known).filter(|(_, it)| !it.is_pure && model.resets(it.action));
         let mut resets: Vec<(u32, u32)> = answered.map(|(event, it)| (it.call, event + 1)).collect();
@@ -154,7 +154,7 @@ impl<A: Copy + Ord> HistoryPlan<A> {
             }
             least[event] = smallest.1;
         }
-        Foresight { reads, from, least, clear }
+        UpcomingReads { reads, from, least, clear }
     }
 
     /// Returns the reads to look ahead to: the next few reads, plus the read that saw the smallest state among those
@@ -163,14 +163,14 @@ impl<A: Copy + Ord> HistoryPlan<A> {
     #[inline]
     pub(super) fn ahead(&self, event: u32) -> impl Iterator<Item = (A, Option<u32>)> + '_ {
         let now = self.known[event as usize].end;
-        self.foresight.iter().flat_map(move |foresight| {
-            let from = foresight.from[event as usize] as usize;
-            let next = foresight.reads[from..].iter().take(LOOK_AHEAD);
+        self.upcoming.iter().flat_map(move |upcoming| {
+            let from = upcoming.from[event as usize] as usize;
+            let next = upcoming.reads[from..].iter().take(LOOK_AHEAD);
             // Stop at the first read that a future reset could precede. A reset could then precede all later
             // reads as well, because `clear` never decreases.
             let next = next.take_while(move |&&(_, clear)| clear <= event).map(|&(read, _)| read);
-            let least = foresight.least[event as usize];
-            let least = (least != NONE && foresight.clear <= event).then_some(least);
+            let least = upcoming.least[event as usize];
+            let least = (least != NONE && upcoming.clear <= event).then_some(least);
             least.into_iter().chain(next).map(move |read| {
                 let read = &self.known[read as usize];
                 (read.action, (read.call < now).then_some(read.slot))

@@ -21,9 +21,9 @@ from coterie.testing._actors.replacements.databases.sessions import (
     connector_like,
 )
 from coterie.testing._actors.replacements.patches import Replacement, let_other_tasks_run, replacing
-from coterie.testing._actors.simulator.events import Event, current_site
+from coterie.testing._actors.simulator.events import ThreadEvent, current_site
 from coterie.testing._actors.simulator.scheduler import NEVER, Ended, Process
-from coterie.testing._actors.simulator.simulation import Simulation, current, really
+from coterie.testing._actors.simulator.simulation import Simulation, current, outside_simulation
 from coterie.testing._runner import UnfitTestError
 
 #: The databases to which no actor may connect, each with the reason.
@@ -81,7 +81,7 @@ class _Adapter:
         # The connections that actors have opened.
         self._opened = weakref.WeakSet[Any]()
         # The event of each connection's running statement.
-        self._events: dict[int, Event | None] = {}
+        self._events: dict[int, ThreadEvent | None] = {}
 
     def replacements(self) -> Iterator[Replacement]:
         import psycopg
@@ -140,7 +140,7 @@ class _Adapter:
         real_async = getattr(module, f"{name}_async")
 
         def wait(*args: object, **named: object) -> object:
-            with really():
+            with outside_simulation():
                 result = real(*args, **named)
             if isinstance(result, psycopg.BaseConnection):  # up to 3.3.8, psycopg creates it during the wait
                 self._note_opened(result)
@@ -163,7 +163,7 @@ class _Adapter:
         sessions = self._sessions()
         if (pid := connection.info.backend_pid) not in sessions.by_pid:
             if (address := address_of(connection)) not in self._observers:
-                with really():
+                with outside_simulation():
                     self._observers[address] = connector_like(connection)()
             is_idle = connection.info.transaction_status.name == "IDLE"
             sessions.by_pid[pid] = Session(connection, pid, self._observers[address], is_idle)

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from coterie.testing._actors.simulator.scheduler import Process
-from coterie.testing._actors.simulator.simulation import really
+from coterie.testing._actors.simulator.simulation import outside_simulation
 from coterie.testing._runner import UnfitTestError
 
 #: The host, the port and the name of a database.
@@ -67,7 +67,7 @@ class Session:
 
     def ask(self, function: str) -> Any:
         """Call a function of the server with the session's id."""
-        with really():
+        with outside_simulation():
             return self.observer.execute(f"SELECT {function}(%s)", [self.pid]).fetchone()[0]
 
     def wake_if_answered(self) -> None:
@@ -159,5 +159,5 @@ class Sessions:
 
 
 def _real_time() -> float:
-    with really():
+    with outside_simulation():
         return time.monotonic()

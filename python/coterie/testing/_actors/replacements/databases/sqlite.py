@@ -14,7 +14,7 @@ from coterie.testing._actors.replacements import real_clocks
 from coterie.testing._actors.replacements.databases import statements
 from coterie.testing._actors.replacements.databases.sqlite_locks import Locks, note_end, wait_for_lock
 from coterie.testing._actors.replacements.patches import RealOrSimulated, Replacement, uses_of
-from coterie.testing._actors.simulator.events import Event, current_site
+from coterie.testing._actors.simulator.events import ThreadEvent, current_site
 from coterie.testing._actors.simulator.scheduler import NEVER, Ended, Process
 from coterie.testing._actors.simulator.simulation import Simulation, current
 
@@ -27,7 +27,7 @@ _CALCULATION = re.compile(r"\s*SELECT\b(?!.*\bFROM\b).*", re.IGNORECASE | re.DOT
 class _Cursor(sqlite3.Cursor):
     """A cursor whose statements take part in the simulation."""
 
-    _event: Event | None = None
+    _event: ThreadEvent | None = None
     # Whether its statement has rows left to return, and commits after the last.
     _is_writing = False
     # The rows that `executemany` has changed before its last statement.
@@ -274,7 +274,7 @@ class _Connection(sqlite3.Connection):
 
     def run_simulated(
         self, sql: str, parameters: Any, send: Callable[[], object], run: Callable[[Locks], object] | None
-    ) -> Event | None:
+    ) -> ThreadEvent | None:
         """Send a statement, and return its event. In a simulation, `run` takes the place of `send`, and can wait."""
         __tracebackhide__ = True
         if (thread := current.thread) is None or not isinstance(sql, str):
@@ -318,7 +318,7 @@ class _Connection(sqlite3.Connection):
 
 
 @contextlib.contextmanager
-def _recording(locks: Locks, event: Event | None) -> Iterator[None]:
+def _recording(locks: Locks, event: ThreadEvent | None) -> Iterator[None]:
     """Record the waits and the error of a statement."""
     __tracebackhide__ = True
     outer = locks.event, locks.late_event  # a function of the application may run a statement within another

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
 from coterie.testing._actors.replacements.databases import statements
-from coterie.testing._actors.simulator.events import Event
+from coterie.testing._actors.simulator.events import ThreadEvent
 from coterie.testing._actors.simulator.scheduler import NEVER, SECOND, Thread, nanoseconds
 from coterie.testing._actors.simulator.simulation import Simulation, current
 
@@ -52,8 +52,8 @@ class Locks:
         #: Whether the running statement is ours, so that the application's callbacks must not see it.
         self.is_internal = False
         #: The event of the running statement, and the one for its outcome if it has had to wait.
-        self.event: Event | None = None
-        self.late_event: Event | None = None
+        self.event: ThreadEvent | None = None
+        self.late_event: ThreadEvent | None = None
         # The thread that waits to commit the implicit transaction.
         self._committer: Thread | None = None
         # Whether the open transaction has run a statement.

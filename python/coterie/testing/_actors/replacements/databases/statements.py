@@ -7,7 +7,7 @@ import re
 from typing import Any
 
 from coterie.testing._actors.replacements import real_clocks
-from coterie.testing._actors.simulator.events import Event, site_of
+from coterie.testing._actors.simulator.events import ThreadEvent, site_of
 from coterie.testing._actors.simulator.scheduler import Thread
 from coterie.testing._actors.simulator.simulation import current
 
@@ -35,7 +35,7 @@ def is_write(sql: str) -> bool:
     return keyword_of(sql) in ("DELETE", "INSERT", "REPLACE", "UPDATE")
 
 
-def begin(thread: Thread, sql: str, parameters: Any = None) -> Event | None:
+def begin(thread: Thread, sql: str, parameters: Any = None) -> ThreadEvent | None:
     """Give a fault the chance to strike before an actor's statement, and record the statement."""
     __tracebackhide__ = True
     simulation = current.simulation
@@ -51,20 +51,20 @@ def begin(thread: Thread, sql: str, parameters: Any = None) -> Event | None:
     simulation.part(thread, site, "sql" if keyword in _READS else "sql write")
     thread.requests += 1
     simulation.events.append(
-        event := Event(simulation.scheduler.now, thread.name, "sql", site, sql, (parameters,))
+        event := ThreadEvent(simulation.scheduler.now, thread.name, "sql", site, sql, (parameters,))
     )
     return event
 
 
-def note_wait(thread: Thread, event: Event | None) -> Event | None:
+def note_wait(thread: Thread, event: ThreadEvent | None) -> ThreadEvent | None:
     """Record that a statement waits for a lock. Return a new event for its outcome, which `note_outcome` records."""
     if event is None or event.is_late:
         return None
     event.is_late = True
-    return Event(event.time, thread.name, "sql", event.site, event.text, event.arguments)
+    return ThreadEvent(event.time, thread.name, "sql", event.site, event.text, event.arguments)
 
 
-def note_outcome(late: Event | None) -> None:
+def note_outcome(late: ThreadEvent | None) -> None:
     """Record that a statement has stopped waiting."""
     if late is not None:
         late.time = current.simulation.scheduler.now

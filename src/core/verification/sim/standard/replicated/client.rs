@@ -118,14 +118,14 @@ impl SimulatedClient for StoreClient {
         }
         self.favourite = None;
         self.learn(request.intent, Err(ReplicaError::Unknown));
-        // Send up to `insistence` more writes to the member that timed out. Do not wait for answers.
+        // Send up to `writes_after_timeout` more writes to the member that timed out. Do not wait for answers.
         let node = request.node;
-        let insistence = script.clients.insistence;
-        if insistence == 0 {
+        let writes_after_timeout = script.clients.writes_after_timeout;
+        if writes_after_timeout == 0 {
             return;
         }
         let deadline = asks.clock(node) + script.clients.timeout;
-        for _ in 0..self.random.below(insistence + 1) {
+        for _ in 0..self.random.below(writes_after_timeout + 1) {
             let key = self.draw_key(&script.clients);
             let put = self.write(ClientOperation::Put, key, &mut script.tags);
             asks.request(node, command_request(None, put, deadline).0);
@@ -134,11 +134,11 @@ impl SimulatedClient for StoreClient {
 }
 
 /// A request and its purpose. The client keeps the purpose until the answer arrives.
-type Drawn = (ReplicaRequest, StoreIntent);
+type DrawnRequest = (ReplicaRequest, StoreIntent);
 
 impl StoreClient {
     /// Draws the next request.
-    fn draw(&mut self, clients: &ClientWorkload, tags: &mut u64, deadline: Instant) -> Drawn {
+    fn draw(&mut self, clients: &ClientWorkload, tags: &mut u64, deadline: Instant) -> DrawnRequest {
         // The retry has the same session and sequence number, so that the command takes effect at most once.
         if let Some((stamp, command)) = self.again.take() {
             return command_request(Some(stamp), command, deadline);
@@ -174,7 +174,7 @@ impl StoreClient {
     }
 
     /// Randomly opens, closes, abandons or resumes a session. Returns a request only for opening and closing.
-    fn draw_session(&mut self, deadline: Instant) -> Option<Drawn> {
+    fn draw_session(&mut self, deadline: Instant) -> Option<DrawnRequest> {
         match self.session {
             Some(session) if self.random.below(80) == 0 => {
                 return Some((ReplicaRequest::CloseSession { session, deadline }, StoreIntent::Closing));
@@ -285,7 +285,7 @@ fn reply(result: Bytes) -> Option<CommandOutcome> {
     Some(StoreAnswer::from_bytes(result, VERSION).ok()?.reply)
 }
 
-fn command_request(stamp: Option<SessionStamp>, command: StoreCommand, deadline: Instant) -> Drawn {
+fn command_request(stamp: Option<SessionStamp>, command: StoreCommand, deadline: Instant) -> DrawnRequest {
     let request = ReplicaRequest::Command { session: stamp, command: command.to_bytes(), deadline };
     (request, StoreIntent::Command(stamp, command))
 }
