@@ -34,7 +34,7 @@ class _Target(NamedTuple):
             path = argument  # the colon may be that of a drive
         if not all(part.isidentifier() for part in path.split(".")) or path.endswith(".py"):
             raise ConfigError(
-                f"{path!r} is not the name of a module: write it as after import, like shop.jobs"
+                f"{path!r} is not the name of a module: write it as in an import statement, such as shop.jobs for shop/jobs.py"
             )
         return cls(path, name)
 

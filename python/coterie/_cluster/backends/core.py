@@ -104,7 +104,8 @@ class Backend(StoppableCore):
     def refuse(self, feature: str) -> NoReturn:
         """Raise an exception that names an unsupported feature."""
         raise RequestError(
-            f"{self.product} supports {self.serves}, but not {feature}: for that, start members with `coterie member`, and connect to coterie://"
+            f"{self.product} supports {self.serves}, but not {feature}: for that, connect to local:DIRECTORY "
+            "on one machine, or start members with `coterie member` and connect to coterie://"
         )
 
 

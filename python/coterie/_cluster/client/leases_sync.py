@@ -20,7 +20,7 @@ from coterie.exceptions import RequestError, UnavailableError, _LockUnansweredEr
 
 _L = TypeVar("_L", bound="KeyLease")
 
-NO_LEASES = "keys that vanish with their owner exist only in Coterie's members and in etcd: connect to coterie:// or etcd://"
+NO_LEASES = "keys that vanish with their owner exist only in Coterie's members and in etcd: connect to coterie://, local: or etcd://"
 
 
 @public("coterie.client")

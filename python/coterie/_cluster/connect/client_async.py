@@ -429,7 +429,7 @@ class Client(BaseClient):
         """
         if not self._capabilities.has_members:
             raise RequestError(
-                "only Coterie's members list their locks: connect to coterie://, or use this backend's own tools"
+                "only Coterie's members list their locks: connect to coterie:// or local:, or use this backend's own tools"
             )
         return lock_infos(await self.kv.range(QUEUES_PREFIX, timeout=timeout), encoded(prefix))
 

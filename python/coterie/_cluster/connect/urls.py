@@ -61,7 +61,8 @@ def origin_for(kind: type[PortableClient], url: str | None, **options: object) -
             url = simulated_import.address()
         if url is None:
             raise ConfigError(
-                "connect() needs an address: pass one, such as coterie://host:7433, or set COTERIE_URL"
+                "connect() needs an address: pass one or set COTERIE_URL, for example to local:store for the "
+                "directory 'store' on this machine, or to coterie://host:7433 for a cluster"
             )
         options = completed(url, **options)
     elif options["secret"] is None and options["tls"] is None and _leaves_machine(url):

@@ -9,6 +9,7 @@ import sys
 import textwrap
 import threading
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 
@@ -70,6 +71,19 @@ def test_addresses_that_name_nothing_are_refused() -> None:
             coterie.connect(wrong)
     with pytest.raises(coterie.ConfigError, match="timeout"):
         coterie.connect("memory:", timeout=0)
+
+
+def test_a_missing_address_suggests_a_directory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("COTERIE_URL", raising=False)
+    with pytest.raises(coterie.ConfigError, match=r"needs an address.*COTERIE_URL.*local:store"):
+        coterie.connect()
+
+
+def test_a_backend_without_a_feature_suggests_a_directory(tmp_path: Path) -> None:
+    with coterie.connect(tmp_path.as_uri()) as client:
+        for call in (client.lease, client.locks, lambda: client.semaphore("uploads", 2).acquire()):
+            with pytest.raises(coterie.RequestError, match=r"connect to .*local:"):
+                call()
 
 
 def test_stores_in_memory_are_separate_unless_they_have_a_name() -> None:

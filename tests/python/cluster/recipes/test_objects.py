@@ -250,7 +250,7 @@ def test_a_class_of_the_program_is_shared(connect: Connect) -> None:
         other.pay("ann", "eve", 71)
     assert other.audit() is other
     assert other.total() == 300
-    with pytest.raises(AttributeError, match="cannot be set"):
+    with pytest.raises(AttributeError, match="cannot be set: call a method"):
         bank.accounts = {}
     with pytest.raises(AttributeError, match="rob"):
         bank.rob()

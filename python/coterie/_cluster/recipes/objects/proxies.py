@@ -82,7 +82,9 @@ class Proxy:
             return hasattr(self._follower.replica.state, name)
 
     def __setattr__(self, name: str, _value: object) -> None:
-        raise AttributeError(f"a shared object changes only through its methods, so {name!r} cannot be set")
+        raise AttributeError(
+            f"a shared object changes only through its methods, so {name!r} cannot be set: call a method that sets it"
+        )
 
     def __delattr__(self, name: str) -> None:
         raise AttributeError(
