@@ -82,7 +82,7 @@ jobs:
         with:
           toolchain: stable
       - uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
-      - run: make wheel && make test-python test-python-slow
+      - run: make wheel && make set-up-tests test-python test-python-slow
 
   advisories:
     runs-on: ubuntu-latest
