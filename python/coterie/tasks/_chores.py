@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from coterie._cluster.client.cores import Compare, Step
 from coterie._cluster.recipes.queues.backlog import (
+    DEPENDS_ON,
     Return,
     Rewrite,
     StoredItem,
@@ -38,8 +39,6 @@ _log = logging.getLogger("coterie.tasks")
 _RECHECK = 1.0
 # Jobs with at most this many ancestors are merged only into a job of their own task.
 _DEPTH_MAX = 32
-# How the reason begins if a job has failed because of another.
-_BECAUSE = "it depends on the job "
 
 
 class Cancel(NamedTuple):
@@ -86,7 +85,7 @@ class Chores:
         allows_failures = "allow_failures" in rules
         for job, state in states.items():
             if state.status == "canceled":
-                return Cancel(f"it depends on the job {job}, which was canceled")
+                return Cancel(f"{DEPENDS_ON}{job}, which was canceled")
         for state in () if allows_failures else sorted(states.values(), key=lambda it: it.status != "failed"):
             if not state.result and state.status != "waiting":
                 return self._fail_for(item, state)
@@ -121,11 +120,11 @@ class Chores:
 
     def _fail_for(self, item: StoredItem, state: JobState) -> Return | Rewrite:
         cause = state.item
-        if cause is not None and cause.consumer.startswith(_BECAUSE):
+        if cause is not None and cause.consumer.startswith(DEPENDS_ON):
             reason = cause.consumer  # it names the first failure
         else:
             task = "" if cause is None else f" of {task_of(cause.value)}"
-            reason = f"{_BECAUSE}{state.job}{task}, which {why_no_result(state)}"
+            reason = f"{DEPENDS_ON}{state.job}{task}, which {why_no_result(state)}"
         return self._fail(item, reason, cause)
 
     def _fail(self, item: StoredItem, reason: str, cause: StoredItem | None) -> Return | Rewrite:

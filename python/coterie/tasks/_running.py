@@ -19,7 +19,7 @@ from typing import Any, Literal, NamedTuple
 
 from coterie._base.durations import in_seconds
 from coterie._base.types import float_or_nan
-from coterie._cluster.recipes.queues.backlog import REQUEST_MAX, checked_delay, described
+from coterie._cluster.recipes.queues.backlog import REQUEST_MAX, WORKER_LOST, checked_delay, described
 from coterie.exceptions import TaskError, WorkerDiedError
 from coterie.tasks._current import Run, RunningJob, current, current_job  # noqa: F401 - pickles of 0.10.0 name it here
 from coterie.tasks._exceptions import ExceptionRecord, record_exception
@@ -112,10 +112,12 @@ class Outcome(NamedTuple):
     has_children: bool | None = None
 
 
-_LOSS = "its worker died or was disconnected"
 #: The outcome of a try whose worker was lost. Another worker learns of it when it is offered the job.
 LOST_WORKER = Outcome(
-    "given up", _LOSS, exception=record_exception(WorkerDiedError(_LOSS), None), is_interrupted=True
+    "given up",
+    WORKER_LOST,
+    exception=record_exception(WorkerDiedError(WORKER_LOST), None),
+    is_interrupted=True,
 )
 
 

@@ -30,6 +30,7 @@ from uuid import UUID
 from zoneinfo import ZoneInfo
 
 from coterie._base.tags import COLLECTIONS, Readers, untag
+from coterie._cluster.recipes.queues.backlog import TAGGED_RESULT
 from coterie._coterie import tagged_json
 
 if TYPE_CHECKING:
@@ -40,7 +41,6 @@ _FORMAT = 2
 _TAGGED_JOB = b'{"tagged": true, '
 # Release 0.10.0 appends this to the task of a job with tags.
 _TAGGED_TASK = " (for workers newer than 0.9.0)"
-_TAGGED_RESULT = b"for clients newer than 0.9.0: "
 _ENQUEUED = re.compile(rb', "enqueued": ([\d.]+)\}$')
 _DEPTH = re.compile(rb', "depth": (\d+), "enqueued": [\d.]+\}$')
 _JOB_TYPES = str, list, dict
@@ -133,13 +133,13 @@ def decoded(value: bytes, read_job: Callable[[str], object] = str) -> dict[str, 
 def encode_result(value: object) -> bytes:
     """Return a result as it is stored, or raise `TypeError` or `ValueError`."""
     result, has_tags = tagged_json(value, _tag)
-    return _TAGGED_RESULT + result if has_tags else result
+    return TAGGED_RESULT + result if has_tags else result
 
 
 def decode_result(result: bytes) -> object:
     """Return the value that `encode_result` or `to_json` has encoded."""
-    decoder = _TAG_DECODER if result.startswith(_TAGGED_RESULT) else _DECODER
-    return _from_json(result.removeprefix(_TAGGED_RESULT), decoder)
+    decoder = _TAG_DECODER if result.startswith(TAGGED_RESULT) else _DECODER
+    return _from_json(result.removeprefix(TAGGED_RESULT), decoder)
 
 
 def with_tags(value: object) -> Any:

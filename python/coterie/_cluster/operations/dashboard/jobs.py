@@ -13,21 +13,27 @@ import time
 from typing import Any
 
 from coterie._cluster.operations.dashboard.reader import Row, shown, shown_text
-from coterie._cluster.recipes.queues.backlog import StoredItem, task_of
+from coterie._cluster.recipes.queues.backlog import (
+    CONSUMER_LOST,
+    DEPENDS_ON,
+    TAGGED_RESULT,
+    WORKER_LOST,
+    StoredItem,
+    task_of,
+)
 
 # The most characters of arguments, a message or a progress, and of a traceback.
 VALUE_MAX = 2000
 _TRACE_MAX = 16_000
 # The most numbers of a progress that are shown without its text.
 _NUMBERS_MAX = 4
-_TAGGED_RESULT = b"for clients newer than 0.9.0: "
 # The reason of a failure may be any text. Only a start that is named like an exception counts as a type.
 _EXCEPTION = re.compile(r"[A-Z]\w*(Error|Exception)(?=:|$)")
 # The causes of failures without an exception, by the start of the reason that Coterie stores.
 _CAUSES = {
-    "it depends on the job ": "a job that it depends on has failed",
-    "its worker died": "its worker was lost",
-    "its consumer died": "its consumer was lost",
+    DEPENDS_ON: "a job that it depends on has failed",
+    WORKER_LOST: "its worker was lost",
+    CONSUMER_LOST: "its consumer was lost",
 }
 
 
@@ -40,7 +46,7 @@ def running_row(item: StoredItem, progress: bytes | None, *, shows_values: bool)
     """Return a running job. Without `shows_values`, only the numbers of its progress are included."""
     row = job_row(item) | {"seconds": item.started and max(time.time() - item.started, 0)}
     if progress is not None:
-        value = _parsed(progress.removeprefix(_TAGGED_RESULT))
+        value = _parsed(progress.removeprefix(TAGGED_RESULT))
         row["progress"] = _json_text(value) if shows_values else " · ".join(_numbers_in(value)) or "reported"
     return row | ({"arguments": _arguments(item)} if shows_values else {})
 

@@ -30,6 +30,12 @@ REQUEST_MAX = 3 << 19
 REQUEST_OVERHEAD = 1024
 # The maximum length of a failure's reason, in characters.
 _REASON_MAX = 300
+#: The reasons of failures without an exception. The last is only the start of a reason.
+CONSUMER_LOST = "its consumer died or was disconnected"
+WORKER_LOST = "its worker died or was disconnected"
+DEPENDS_ON = "it depends on the job "
+#: The start of a job's result or progress whose JSON has tags. `tasks/_values.py` describes them.
+TAGGED_RESULT = b"for clients newer than 0.9.0: "
 #: The `due` that workers of 0.10.0 give a job that waits for a pause or a rate limit. The scheduler takes it for due.
 PARKED = 32_503_680_000.0
 # The value of a ticket: when its item first became due, in seconds since 1970. These bytes sort as the times do.

@@ -32,6 +32,7 @@ from coterie._cluster.client.threads import owner, sleep, try_spawn
 from coterie._cluster.recipes.copies import Uncopied, at_fork
 from coterie._cluster.recipes.followers_sync import Source, persist
 from coterie._cluster.recipes.queues.backlog import (
+    CONSUMER_LOST,
     ItemEnd,
     Layout,
     Retries,
@@ -270,7 +271,7 @@ class QueueConsumer(Uncopied):
 
         Either its last consumer could not do so, or that consumer allowed more tries than this one does.
         """
-        reason = "its consumer died or was disconnected" if item.consumer else "no tries left"
+        reason = CONSUMER_LOST if item.consumer else "no tries left"
         if revision := self._store_end(item, self.failure_of(item, reason)):
             announce(self.siblings, revision)
             self.on_exhausted(item)
