@@ -265,13 +265,13 @@ def test_rows_keep_the_focus_are_counted_and_fit_a_phone(tmp_path: Path) -> None
         browser.wait_for("health", "Healthy")
         for id, add in (
             ("keys", lambda: client.kv.put("a/1", "")),
-            ("queues", lambda: client.queue("a").put("")),
+            ("queues", lambda: Tasks("a", client).task(abs).enqueue(1)),
         ):
             browser.evaluate(f"[...document.querySelectorAll('#{id} td a')].at(-1).focus()")
             add()
             browser.wait_for(id, "Revision a/ 1" if id == "keys" else "wait a 1")
             assert browser.evaluate("document.activeElement.innerText").rstrip("/") == "m"
-        browser.wait_for("findings", "1 due item, but no consumer")
+        browser.wait_for("findings", "1 due job, but no worker")
 
         browser.call(
             "Emulation.setDeviceMetricsOverride", width=360, height=700, deviceScaleFactor=1, mobile=False
@@ -281,4 +281,30 @@ def test_rows_keep_the_focus_are_counted_and_fit_a_phone(tmp_path: Path) -> None
         browser.evaluate("location.hash = 'queue=a'")
         browser.wait_for("tasks", "no worker: 1")
         assert browser.evaluate("document.documentElement.scrollWidth") <= 360
+        browser.evaluate("location.hash = 'queue=m'")
+        browser.wait_for("findings", "1 finding in other queues")
+        assert browser.evaluate("document.querySelectorAll('#findings article').length") == 0
+        assert_only_text(browser)
+
+
+def test_the_count_of_a_tasks_failures_leads_to_them(tmp_path: Path) -> None:
+    with (
+        open_browser(tmp_path / "browser") as browser,
+        coterie.Cluster(1) as cluster,
+        cluster.connect(timeout=TIMEOUT) as client,
+    ):
+        tasks = Tasks("shop", client)
+        fail_jobs(tasks, MARKUP, 11)
+        [other] = fail_jobs(tasks, "refund")
+        browser.call("Page.navigate", url=f"{cluster.dashboard()}#queue=shop")
+        browser.wait_for("failures", "1 to 10 of 12")
+        browser.evaluate("document.querySelector('#tasks a').click()")
+        browser.wait_for("failures", f"Only the task {MARKUP}")
+        browser.evaluate("[...document.querySelectorAll('#failures a')].at(-1).click()")
+        browser.wait_for("failures", "11 to 11 of 11")
+        command = browser.evaluate("document.querySelector('#failures code').innerText")
+        assert paste(command, tmp_path / "other") == "retried 11 jobs\n"
+        browser.wait_for("failures", "No job has failed")
+        browser.evaluate("document.querySelector('#failures a').click()")
+        browser.wait_for("failures", other.id)
         assert_only_text(browser)

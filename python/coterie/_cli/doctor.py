@@ -5,11 +5,13 @@ from __future__ import annotations
 import argparse
 import contextlib
 import json
+import sys
+import time
 from pathlib import Path
 
 from coterie._cli._shared import Parser, dialer_of, positive
 from coterie._cluster.member.dialer import Dialer
-from coterie._cluster.operations.backlogs import QueueState, diagnose_queue, queue_name_pages
+from coterie._cluster.operations.backlogs import RESTART_TIME, QueueState, diagnose_queue, queue_name_pages
 from coterie._cluster.operations.commands import JobCommands
 from coterie._cluster.operations.doctor import Finding, diagnose
 from coterie._cluster.operations.examination import UPGRADE_TIME, gather
@@ -54,7 +56,8 @@ With --json, each finding has one of these faults:
 - wrong clock: A member's clock differs from most others by more than a second.
 - archive stopped, archive gap: Nothing is being archived, or the archive lacks some changes.
 - mixed versions: A member has used an older format than the others for longer than --upgrade-time.
-- no worker: A queue has due jobs or items, but no worker or consumer, or none that knows their task.
+- no worker: A queue has due jobs, but no worker, or none that knows their task. If that is the only problem,
+  the doctor first waits up to 10 seconds, because the workers may be restarting.
 - refused jobs: A worker has given jobs back, because it cannot import their task or does not accept their arguments.
 - paused task: A paused task has due jobs.
 - queues unknown: The members look healthy, but did not count the jobs in time.
@@ -93,7 +96,8 @@ def run_doctor(args: argparse.Namespace) -> int:
     findings = diagnose(facts)
     if facts.store is not None and facts.leader is not None:
         try:
-            findings += _diagnose_queues(facts.leader.address, dialer, JobCommands(args.url, dialer))
+            commands = JobCommands(args.url, dialer)
+            findings += _diagnose_queues(facts.leader.address, dialer, commands, waits=not findings)
         except CoterieError as error:
             text = f"the jobs of the queues cannot be counted: {error}"
             findings = findings or [Finding("queues unknown", None, text, "coterie doctor … --timeout 30")]
@@ -114,8 +118,24 @@ def run_doctor(args: argparse.Namespace) -> int:
     return 1 if findings else 0
 
 
-def _diagnose_queues(address: str, dialer: Dialer, commands: JobCommands) -> list[Finding]:
-    with contextlib.closing(dialer.open(f"coterie://{address}")) as core:
+def _diagnose_queues(address: str, dialer: Dialer, commands: JobCommands, *, waits: bool) -> list[Finding]:
+    """Return the findings of all queues. With `waits`, give missing workers the time to restart."""
+
+    def look() -> list[Finding]:
         names = [name for page in queue_name_pages(core, dialer.timeout) for name in page]
         queues = (QueueState.read(core, name, dialer.timeout) for name in names)
         return [finding for queue in queues for finding in diagnose_queue(queue, commands)]
+
+    with contextlib.closing(dialer.open(f"coterie://{address}")) as core:
+        findings = look()
+        if waits and _lack_only_workers(findings):
+            print(f"coterie doctor: waiting up to {RESTART_TIME:g} seconds for a worker", file=sys.stderr)
+            deadline = time.monotonic() + RESTART_TIME
+            while _lack_only_workers(findings) and time.monotonic() < deadline:
+                time.sleep(1)
+                findings = look()
+        return findings
+
+
+def _lack_only_workers(findings: list[Finding]) -> bool:
+    return {finding.fault for finding in findings} == {"no worker"}

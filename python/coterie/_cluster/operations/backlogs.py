@@ -18,6 +18,8 @@ from coterie.exceptions import AuthError
 
 #: The errors of a survey if the role does not allow its reads, or a program has stored other data under a queue's keys.
 UNREADABLE = AuthError, ValueError, LookupError, TypeError
+#: The seconds for which a queue may lack a worker before that is a finding, so that workers can restart.
+RESTART_TIME = 10.0
 
 _QUEUES = b"coterie/queue/"
 # The number of keys that one request reads to find the next queues.
@@ -71,17 +73,14 @@ def diagnose_queue(queue: QueueState, commands: JobCommands) -> Iterator[Finding
     """Yield the findings of a queue. They contain names and numbers, but no values of jobs."""
     name = _quoted(queue.name)
     tasks = queue.tasks or {}
-    # The jobs behind the first one of a line are due too, and wait for the same cause.
+    # The jobs behind the first one of a line are due too, and wait for the same cause. Items that are no jobs are left
+    # out, because their consumer may be a script that runs only now and then.
     stranded = {
         task: it.waits_for.get("no worker", 0) + it.waits_for.get("line", 0)
         for task, it in tasks.items()
-        if "no worker" in it.waits_for or ("line" in it.waits_for and not queue.consumers)
+        if task and ("no worker" in it.waits_for or ("line" in it.waits_for and not queue.consumers))
     }
-    if [*stranded] == [""]:
-        text = f"the queue {name} has {_due(stranded[''], 'item')}, but no consumer"
-        command = commands.jobs(queue.name, "--status", "waiting")
-        yield Finding("no worker", None, f"{text}. Start the program that takes them", command, queue.name)
-    elif stranded:
+    if stranded:
         cause = f"no worker knows {_tasks([*stranded])}" if queue.consumers else "no worker"
         text = f"the queue {name} has {_due(sum(stranded.values()))}, but {cause}"
         yield Finding("no worker", None, text, commands.worker(), queue.name)
@@ -101,8 +100,8 @@ def diagnose_queue(queue: QueueState, commands: JobCommands) -> Iterator[Finding
             )
 
 
-def _due(count: int, noun: str = "job") -> str:
-    return f"{count:,} due {noun}{'s' * (count != 1)}"
+def _due(count: int) -> str:
+    return f"{count:,} due job{'s' * (count != 1)}"
 
 
 def _tasks(names: list[str]) -> str:

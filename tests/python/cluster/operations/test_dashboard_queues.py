@@ -6,8 +6,10 @@ import json
 import pickle
 import shlex
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from urllib.request import ProxyHandler, build_opener
 
@@ -17,6 +19,7 @@ import coterie
 from coterie import _coterie
 from coterie.__main__ import main
 from coterie._base.system import console
+from coterie._cli import doctor as doctor_command
 from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.connect.directories import LocalDirectory
 from coterie._cluster.member.dialer import Dialer
@@ -107,15 +110,56 @@ def test_only_due_jobs_without_a_worker_are_a_finding(client: Client) -> None:
     assert findings(client) == []
     task.options(line="a").enqueue_many([(), ()])
     client.queue("plain").put("")
-    assert [text.partition(".")[0] for _, text in findings(client)] == [
-        "the queue 'plain' has 1 due item, but no consumer",
-        "the queue 'shop' has 2 due jobs, but no worker",
-    ]
+    assert findings(client) == [("no worker", "the queue 'shop' has 2 due jobs, but no worker")]
+    assert view(client, "plain")["waits_for"] == {"no worker": 1, "delay": 1}
+
+
+def test_the_filter_matches_each_part_of_a_dotted_name(client: Client) -> None:
+    tasks = Tasks("django.default.mail", client)
+    for name in ("shop.tasks.send", "shop.tasks.resend"):
+        tasks.task(nothing, name=name).enqueue()
+    assert [it["name"] for it in reader(client).queues("Mail")["rows"]] == ["django.default.mail"]
+    for search, count in (("SEND", 1), ("tasks.re", 1), ("shop", 2), ("end", 0)):
+        assert reader(client).queue("django.default.mail", search, 0)["tasks"]["count"] == count
+
+
+def test_the_failures_of_one_task_can_be_listed(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(queues, "_VALUES_PAGE", 2)
+    tasks = Tasks("shop", client)
+    jobs = fail_jobs(tasks, "charge", 3)
+    fail_jobs(tasks, "charge_back", 2)
+    queue = reader(client).queue("shop", "", 0, "charge")
+    assert sorted(it["id"] for it in queue["failed_jobs"]["rows"]) == sorted(job.id for job in jobs)
+    assert (queue["task"]["failed"], queue["failed"]) == (3, 5)
+    assert SECRET not in json.dumps(queue)
+
+
+@pytest.mark.slow
+def test_a_worker_that_restarts_is_no_finding(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in (overview, doctor_command):
+        monkeypatch.setattr(module, "RESTART_TIME", 600)
+    with coterie.Cluster(1) as cluster, cluster.connect(timeout=TIMEOUT) as client:
+        tasks = Tasks("shop", client, ttl=600)
+        tasks.task(nothing).enqueue_many([(), ()])
+        page = Overview(cluster.url, Dialer(TIMEOUT, "coterie", cluster.secret, None))
+        assert [it["fault"] for it in page.read()["findings"]] == ["no worker"]
+        with tasks._store.worker_queue() as worker, worker.get():
+            assert page.read()["findings"] == []
+        state = page.read()
+        assert (state["findings"], state["queues"]["rows"][0]["waits_for"]) == ([], {"no worker": 1})
+        monkeypatch.setattr(overview, "RESTART_TIME", 0)
+        assert [it["fault"] for it in page.read()["findings"]] == ["no worker"]
+
+        # The worker comes back while the doctor waits.
+        clock = SimpleNamespace(monotonic=time.monotonic, sleep=lambda _: tasks.drain())
+        monkeypatch.setattr(doctor_command, "time", clock)
+        monkeypatch.setenv("COTERIE_SECRET", cluster.secret.decode())
+        assert main(["doctor", cluster.url, "--timeout", "30"]) == 0
 
 
 def test_findings_cover_the_queues_that_the_table_leaves_out(client: Client) -> None:
     for number in range(ROWS + 1):
-        client.queue(f"q{number:02}").put("", delay=3600 * (number < ROWS))
+        Tasks(f"q{number:02}", client).task(nothing).options(delay=3600 * (number < ROWS)).enqueue()
     client.kv.put_many({"coterie/queue/junk": "", "coterie/queue/junk2/live/item/x": "?"})
     table = reader(client).queues("Q")
     assert (len(table["rows"]), table["count"]) == (ROWS, ROWS + 1)
@@ -188,8 +232,9 @@ def test_the_requests_do_not_grow_with_the_jobs_failures_and_tasks(client: Clien
 
 @pytest.mark.slow
 def test_the_doctor_has_the_findings_of_the_dashboard(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(doctor_command, "RESTART_TIME", 0.1)
     url = f"local:{tmp_path / 'store'}"
 
     def doctor() -> list[dict[str, Any]]:

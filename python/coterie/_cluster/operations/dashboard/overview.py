@@ -13,6 +13,7 @@ from typing import NamedTuple
 from coterie._cluster.client.cores import Core
 from coterie._cluster.connect.urls import member_addresses
 from coterie._cluster.member.dialer import Dialer
+from coterie._cluster.operations.backlogs import RESTART_TIME
 from coterie._cluster.operations.commands import JobCommands
 from coterie._cluster.operations.dashboard.contents import Contents
 from coterie._cluster.operations.dashboard.queues import Queues
@@ -53,6 +54,8 @@ class Overview:
         self._known = Facts()
         self._history: deque[Row] = deque(maxlen=_HISTORY)
         self._backlogs: dict[str, deque[Row]] = {}
+        # When each queue was last seen with all the workers that it needs, unless that is long ago.
+        self._served: dict[str, float] = {}
         # The totals of each member since it started: reads, writes, and the seconds spent on writes.
         self._totals: dict[tuple[int, int], tuple[int, int, float]] = {}
         self._own_reads = 0
@@ -75,13 +78,14 @@ class Overview:
         start: bytes = b"",
         queue: str | None = None,
         page: int = 0,
+        task: str | None = None,
     ) -> Row:
         """Return the data of the overview, or of the view of a queue. `Contents` and `Queues` describe the arguments."""
         if queue is None:
             wanted = [_Table(name, (search,)) for name in ("queues", "locks", "services")]
             wanted.append(_Table("keys", (prefix, start)))
         else:
-            wanted = [_Table("queues", (None,)), _Table("queue", (queue, search, page))]
+            wanted = [_Table("queues", (None,)), _Table("queue", (queue, search, page, task))]
         with self._lock:
             if time.monotonic() > self._examined + _REUSE:
                 self._examine()
@@ -190,6 +194,16 @@ class Overview:
         self._own_writes += reader.commands
         if isinstance(reader, Queues):
             self._record_backlogs(rows.get("rows", [rows]), now)
+        if table.name == "queues":
+            self._excuse_restarts(rows, now)
+
+    def _excuse_restarts(self, queues: Row, now: float) -> None:
+        """Remove the finding that a queue lacks a worker, if it had one a moment ago."""
+        self._served = {name: seen for name, seen in self._served.items() if seen > now - RESTART_TIME}
+        self._served |= dict.fromkeys(queues.pop("served"), now)
+        queues["findings"] = [
+            it for it in queues["findings"] if it["fault"] != "no worker" or it["queue"] not in self._served
+        ]
 
     def _record_backlogs(self, queues: list[Row], now: float) -> None:
         """Add a point to the chart of each of these queues, and forget the queues that no page shows any more."""

@@ -16,12 +16,16 @@ function metric(points, title, field, format, settings) {
   return chart({ title, points, field, format, remark: peak ? `peak ${format(peak)}` : "none so far", ...settings });
 }
 
-const findings = ({ findings, finding_count: count, available, queue }) => [
-  findings.slice(0, CARDS).map((it) => element("article", { class: available ? "warn" : "bad", "data-key": JSON.stringify([it.fault, it.member, it.queue]) },
-    element("div", { class: "bar" }, element("strong", {}, it.member ? `${it.member}: ${it.fault}` : it.fault),
-      it.queue && it.queue !== queue?.id && queueLink("Open the queue ›", it.queue)),
-    element("p", {}, `${it.text}.`), command(it.command))),
-  count > CARDS && note(`"coterie doctor" lists these and ${number(count - CARDS)} more.`)];
+// The view of a queue leaves out the findings of other queues, which would seem to be its own.
+function findings({ findings, finding_count: count, available }) {
+  const shown = findings.filter((it) => shownQueue === null || [null, shownQueue].includes(it.queue)).slice(0, CARDS), rest = count - shown.length;
+  return [
+    shown.map((it) => element("article", { class: available ? "warn" : "bad", "data-key": JSON.stringify([it.fault, it.member, it.queue]) },
+      element("div", { class: "bar" }, element("strong", {}, it.member ? `${it.member}: ${it.fault}` : it.fault),
+        it.queue && shownQueue === null && queueLink("Open the queue ›", it.queue)),
+      element("p", {}, `${it.text}.`), command(it.command))),
+    rest > 0 && note(shown.length === CARDS ? `"coterie doctor" lists these and ${number(rest)} more.` : link(`${counted(rest, "finding")} in other queues ›`, {}))];
+}
 
 const overviewViews = {
   charts: ({ history, quota, store }) => [
@@ -138,7 +142,7 @@ function navigate() {
     for (const id of Object.keys(queueViews)) patch($(id), []);
     patch($("totals"), [element("nav", {}, link("Overview", {}))]);
     scrollTo(0, 0);
-  }
+  } else if (new URLSearchParams(query()).has("task")) $("failures").parentElement.scrollIntoView();
   $("keys").scrollTop = 0;
   update();
 }

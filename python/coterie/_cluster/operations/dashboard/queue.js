@@ -46,9 +46,10 @@ export const queueViews = {
     title: "Waiting jobs", points: backlog, field: "waiting", format: number, remark: trend(backlog),
     details: (it) => ` · ${number(it.running)} running · ${number(it.failed)} failed`,
   })],
-  tasks: ({ queue: { tasks }, noMatch }) => !tasks ? [note(UNCOUNTED)] :
+  tasks: ({ queue: { id, tasks }, noMatch }) => !tasks ? [note(UNCOUNTED)] :
     table(tasks, ["Task", "Waiting", "Running", "Failed", "Oldest due", "Why they wait"], [1, 2, 3, 4], noMatch ?? "No task has waiting, running or failed jobs.", (it) => [
-      [taskName(it.name), it.paused && [" ", span("tag warn", "paused")]], number(it.waiting), number(it.running), flagged(it.failed, "bad"),
+      [taskName(it.name), it.paused && [" ", span("tag warn", "paused")]], number(it.waiting), number(it.running),
+      it.failed && it.id ? link(flagged(it.failed, "bad"), { queue: id, task: it.id }, "failed") : flagged(it.failed, "bad"),
       age(it.oldest_due_seconds), [reasons(it), it.refusal && small(it.refusal)]]),
   running: ({ queue: { running_jobs: jobs } }) => !jobs ? [note("To list the running jobs of a long queue, you need the permission to write its keys.")] : [
     table(jobs, ["Job", "Worker", "Try", "Time", "Progress"], [2, 3], "No job is running.", (it) => [
@@ -56,13 +57,19 @@ export const queueViews = {
     jobs.count > jobs.rows.length && note(`These are the oldest ${jobs.rows.length} of ${number(jobs.count)}.`)],
   failures({ queue }) {
     const { rows, page, first, listed } = queue.failed_jobs, last = first + rows.length;
-    if (!rows.length) return [note(queue.failed === 0 ? "No job has failed." : "None that you may read")];
+    const { failed } = queue.task ?? queue, task = new URLSearchParams(location.hash.slice(1)).get("task");
+    const pageLink = (text, page) => link(text, { queue: queue.id, ...(task && { task }), page });
+    const heading = [
+      queue.task && element("p", { class: "bar", "data-key": "task" }, element("strong", {}, `Only the task ${queue.task.name}`), link("Show all tasks", { queue: queue.id })),
+      queue.task && failed && command(queue.retry_command, "retry all"),
+      failed > listed && [note(`This is a sample of ${number(listed)}, which may lack the latest failures. This command lists all:`), command(queue.list_command)]];
+    if (!rows.length) return [heading, !failed && note(failed === 0 ? "No job has failed." : "None that you may read")];
     return [
-      queue.failed > listed && [note(`This is a sample of ${number(listed)}, which may lack the latest failures. This command lists all:`), command(queue.list_command)],
+      heading,
       !queue.shows_values && note("To see arguments, messages and tracebacks here, start the dashboard with --show-values."),
       queue.variables.length && note(`The commands need ${queue.variables.join(", ")} in your environment.`),
       rows.map(failure),
       element("p", { class: "bar", "data-key": "pages" }, span("note", `${first + 1} to ${last} of ${number(listed)}, the latest first`),
-        page && link("‹ Newer", { queue: queue.id, page: page - 1 }), last < listed && link("Older ›", { queue: queue.id, page: page + 1 }))];
+        page && pageLink("‹ Newer", page - 1), last < listed && pageLink("Older ›", page + 1))];
   },
 };

@@ -21,13 +21,15 @@ from coterie._cluster.operations.dashboard.reader import (
     shown,
     shown_text,
 )
-from coterie._cluster.recipes.queues.backlog import Layout, StoredItem
+from coterie._cluster.recipes.queues.backlog import Layout, StoredItem, task_of
 from coterie._cluster.recipes.queues.survey import Consumer, TaskCounts, oldest_due_age
 
 #: The failures on one page.
 FAILURES = 10
 # The most keys that are read to sort the failures by time, or to find running jobs without the members' index.
 _SORTED_MAX = 1000
+# The failures that one request reads with their values.
+_VALUES_PAGE = 100
 # The reasons to wait that only an operator can end.
 _STUCK = frozenset({"paused", "no worker", "refused"})
 
@@ -46,7 +48,11 @@ class Queues(Reader):
         self._shows_values = shows_values
 
     def queues(self, search: str | None) -> Row:
-        """Return the findings of all queues, and the queues whose names begin with `search` with their workers."""
+        """Return the findings of all queues, and the queues that match `search` with their workers.
+
+        "served" names the queues that have a worker for each due job.
+        """
+        served: list[str] = []
         rows: list[Row] = []
         workers: list[Row] = []
         findings: list[Row] = []
@@ -55,9 +61,12 @@ class Queues(Reader):
             self.requests += 1
             for name in names:
                 with self._surveying(name) as queue:
-                    findings += [it._asdict() for it in diagnose_queue(queue, self._job_commands)]
+                    own = [it._asdict() for it in diagnose_queue(queue, self._job_commands)]
+                    findings += own
+                    if queue.consumers and all(it["fault"] != "no worker" for it in own):
+                        served.append(name)
                     uncounted += queue.tasks is None
-                    if search is not None and _begins_with(name, search) and (matches := matches + 1) <= ROWS:
+                    if search is not None and _matches(name, search) and (matches := matches + 1) <= ROWS:
                         rows.append(self._summary(queue))
                         workers += self._workers(queue, ROWS + 1 - len(workers))
         return {
@@ -66,19 +75,23 @@ class Queues(Reader):
             "more": matches > ROWS,
             "workers": {"rows": workers[:ROWS], "more": len(workers) > ROWS},
             "findings": findings,
+            "served": served,
             "uncounted": uncounted,
         }
 
-    def queue(self, name: str, search: str, page: int) -> Row:
-        """Return the view of a queue, with the tasks whose names begin with `search`, and a page of its failures."""
+    def queue(self, name: str, search: str, page: int, task: str | None = None) -> Row:
+        """Return the view of a queue: the tasks that match `search`, and a page of the failures of `task`, or of all."""
         keys = Layout(name)
         with self._surveying(name) as queue:
+            counts = None if task is None else (queue.tasks or {}).get(task)
             return self._summary(queue) | {
+                "task": task and {"name": shown_text(task), "failed": counts.failed if counts else 0},
                 "exists": bool(self._range(keys.prefix, limit=1, keys_only=True)),
                 "tasks": self._tasks(queue, search),
                 "running_jobs": self._running(queue),
-                "failed_jobs": self._failures(name, page),
-                "list_command": self._job_commands.jobs(name),
+                "failed_jobs": self._failures(name, page, task),
+                "list_command": self._job_commands.jobs(name, task=task),
+                "retry_command": task and self._job_commands.jobs(name, "--retry", task=task),
                 "variables": self._job_commands.variables,
                 "shows_values": self._shows_values,
             }
@@ -112,14 +125,15 @@ class Queues(Reader):
         # A paused task is listed even if it has no jobs.
         idle = TaskCounts(0, 0, 0, 0.0, {}, "")
         tasks = {unquote(key.removeprefix(keys.pauses)): idle for key in paused} | queue.tasks
-        names = [name for name in tasks if _begins_with(name, search)]
+        names = [name for name in tasks if _matches(name, search)]
         # If there are too many, keep those that need attention. The table itself is sorted by name, so rows stay put.
         names.sort(
             key=lambda it: (_STUCK.isdisjoint(tasks[it].waits_for), -tasks[it].failed, -tasks[it].waiting)
         )
         rows = []
         for name in sorted(names[:ROWS]):
-            row = tasks[name]._asdict() | {"name": shown_text(name), "paused": keys.pause(name) in paused}
+            row = tasks[name]._asdict() | {"id": name, "name": shown_text(name)}
+            row["paused"] = keys.pause(name) in paused
             row["refusal"] = shown_text(tasks[name].refusal, VALUE_MAX) if self._shows_values else ""
             rows.append(row)
         return {"rows": rows, "count": len(names), "more": len(names) > ROWS}
@@ -173,14 +187,13 @@ class Queues(Reader):
             rows.append(row | {"worker": _process(consumer)})
         return {"rows": rows, "count": sum(map(len, held.values()))}
 
-    def _failures(self, name: str, page: int) -> Row:
+    def _failures(self, name: str, page: int, task: str | None) -> Row:
         """Return a page of failures, the latest first. Of very many, only those with the lowest ids are considered."""
         keys = Layout(name)
-        entries = self._range(keys.failed, limit=_SORTED_MAX, keys_only=True)
-        entries = sorted(entries, key=lambda entry: -entry.mod_revision)
-        page = min(page, max(len(entries) - 1, 0) // FAILURES)
+        listed = [key for _, key in sorted(self._failure_keys(keys, task), key=lambda it: -it[0])]
+        page = min(page, max(len(listed) - 1, 0) // FAILURES)
         rows = []
-        for entry in filter(None, (self._entry(it.key) for it in entries[page * FAILURES :][:FAILURES])):
+        for entry in filter(None, map(self._entry, listed[page * FAILURES :][:FAILURES])):
             with contextlib.suppress(*UNREADABLE):
                 item = StoredItem.of(entry)
                 trace = self._entry(keys.traces + item.name)
@@ -190,11 +203,26 @@ class Queues(Reader):
                 rows.append(
                     row | {"commands": {it: self._job_commands.jobs(name, f"--{it}", job) for it in actions}}
                 )
-        return {"rows": rows, "page": page, "first": page * FAILURES, "listed": len(entries)}
+        return {"rows": rows, "page": page, "first": page * FAILURES, "listed": len(listed)}
+
+    def _failure_keys(self, keys: Layout, task: str | None) -> Iterator[tuple[int, bytes]]:
+        """Yield the revision and the key of each failure. Only a failure's value tells its task."""
+        size = _SORTED_MAX if task is None else _VALUES_PAGE
+        start = keys.failed
+        for _ in range(0, _SORTED_MAX, size):
+            entries = self._range(keys.failed, start=start, limit=size, keys_only=task is None)
+            for entry in entries:
+                with contextlib.suppress(*UNREADABLE):
+                    if task is None or task_of(StoredItem.of(entry).value) == task:
+                        yield entry.mod_revision, entry.key
+            if len(entries) < size:
+                return
+            start = entries[-1].key + b"\0"
 
 
-def _begins_with(name: str, search: str) -> bool:
-    return name.casefold().startswith(search.casefold())
+def _matches(name: str, search: str) -> bool:
+    """Return whether a name, or its rest after a dot, begins with `search`. Django's queues and tasks have dots."""
+    return f".{search}".casefold() in f".{name}".casefold()
 
 
 def _process(consumer: Consumer) -> Row:

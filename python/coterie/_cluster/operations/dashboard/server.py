@@ -85,7 +85,7 @@ class _Handler(BaseHTTPRequestHandler):
             return HTTPStatus.BAD_REQUEST, "text/plain", advice
         try:
             state = self.server.overview.read(
-                fields.get("search", ""), prefix, start, fields.get("queue"), page
+                fields.get("search", ""), prefix, start, fields.get("queue"), page, fields.get("task")
             )
         except (CoterieError, OSError) as error:  # for example, a credentials file has been deleted
             return HTTPStatus.SERVICE_UNAVAILABLE, "text/plain", f"{error}\n"
