@@ -17,7 +17,7 @@ _log = logging.getLogger("coterie.tasks")
 _REASONS = {
     "paused": "paused",
     "rate": "held back by the rate limit",
-    "rate key": "under a rate limit that this client cannot check",
+    "rate key": "under a rate limit whose key holds other data",
     "concurrency": "held back by the limit on concurrency",
     "line": "behind another job in their line",
     "delay": "delayed",

@@ -11,6 +11,7 @@ import pytest
 import coterie
 from coterie._cluster.recipes.queues.backlog import PARKED, StoredItem
 from coterie.tasks import TaskCounts, Tasks
+from coterie.tasks._counts import describe_waiting
 from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
 from support.waiting import TIMEOUT, eventually
 
@@ -48,6 +49,17 @@ def test_a_job_with_other_arguments_keeps_its_age_and_shows_the_reason(tasks, mo
     assert "takes other arguments" in counts.refusal
     monkeypatch.setattr(time, "time", lambda: before + 3600)
     assert tasks.counts()["call"].waits_for == {"refused": 1}
+
+
+def test_other_data_in_the_key_of_a_rate_limit_is_a_reason(tasks):
+    tasks.task(abs, rate=5, per=60).enqueue_many(zip(range(3)))
+    with tasks._store.worker_queue() as worker:
+        worker.get().done()
+        [entry] = tasks.client.kv.range("coterie/rate_limits/")
+        tasks.client.kv[entry.key] = "other data"
+        counts = tasks.counts()["abs"]
+    assert counts.waits_for == {"rate key": 2}
+    assert describe_waiting(counts) == "2 waiting (2 under a rate limit whose key holds other data)"
 
 
 def test_a_burst_says_which_jobs_it_leaves(tasks, caplog):

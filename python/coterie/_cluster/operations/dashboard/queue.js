@@ -5,7 +5,7 @@ import { command, counted, duration, element, flagged, link, moment, note, numbe
 // The reasons to wait. Those with a color need an operator.
 const REASONS = {
   "no worker": ["no worker", "bad"], refused: ["given back by a worker", "bad"], paused: ["paused", "warn"],
-  rate: ["rate limit"], "rate key": ["rate limit, which your role cannot check"], concurrency: ["concurrency limit"],
+  rate: ["rate limit"], "rate key": ["the key of the rate limit holds other data", "bad"], concurrency: ["concurrency limit"],
   line: ["behind others in their line"], jobs: ["other jobs"], delay: ["delayed"],
 };
 const UNCOUNTED = "This needs the permission to read all keys of the queue, and members that have finished their upgrade.";

@@ -31,7 +31,7 @@ _SORTED_MAX = 1000
 # The failures that one request reads with their values.
 _VALUES_PAGE = 100
 # The reasons to wait that only an operator can end.
-_STUCK = frozenset({"paused", "no worker", "refused"})
+_STUCK = frozenset({"paused", "no worker", "refused", "rate key"})
 
 #: The keys of each consumer's items, oldest first; None if they are unknown.
 _Held = dict[str, list[bytes]] | None

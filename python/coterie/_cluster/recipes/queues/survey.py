@@ -48,7 +48,8 @@ class TaskCounts(NamedTuple):
     waits_for : dict
         The number of waiting jobs for each reason. The others wait only for a free slot. The reasons are ``"paused"``,
         ``"rate"``, ``"concurrency"``, ``"line"``, ``"delay"``, ``"jobs"`` if they depend on other jobs, ``"no worker"``
-        if none knows the task, and ``"refused"`` if a worker has given the job back because it cannot start it.
+        if none knows the task, ``"refused"`` if a worker has given the job back because it cannot start it, and
+        ``"rate key"`` if the key of the task's rate limit holds other data.
     refusal : str
         Why one of the refused jobs cannot start.
 
