@@ -126,8 +126,14 @@ if sys.platform == "win32":
 else:
     import select
 
-    quote = shlex.quote
     split = shlex.split
+
+    def quote(word: str) -> str:
+        """Return a word as a user types it in a shell."""
+        if word.isprintable():
+            return shlex.quote(word)
+        # A terminal would act on a pasted control character, even between quotes.
+        return "$'" + "".join(f"\\x{byte:02x}" for byte in word.encode(errors="surrogatepass")) + "'"
 
     def prepare_output() -> None:
         """Let standard output print escapes for the characters that the locale's encoding lacks."""

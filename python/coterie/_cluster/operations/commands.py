@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 from coterie._base.system.console import quote
@@ -38,7 +37,7 @@ class JobCommands:
         """Return a `coterie jobs` command for a queue, or for one of its tasks."""
         tasks = [] if task is None else [_option("--task", task)]
         return " ".join(
-            ["coterie jobs", _option("--queue", queue), *tasks, *map(_quoted, words), *self._options]
+            ["coterie jobs", _option("--queue", queue), *tasks, *map(quote, words), *self._options]
         )
 
     def worker(self) -> str:
@@ -48,11 +47,4 @@ class JobCommands:
 
 def _option(name: str, value: str) -> str:
     # As a word of its own, a value with a leading dash would count as an option.
-    return f"{name}={_quoted(value)}"
-
-
-def _quoted(word: str) -> str:
-    if word.isprintable() or os.name == "nt":
-        return quote(word)
-    # A terminal would act on a pasted control character, even between quotes.
-    return "$'" + "".join(f"\\x{byte:02x}" for byte in word.encode(errors="surrogatepass")) + "'"
+    return f"{name}={quote(value)}"
