@@ -49,10 +49,6 @@ if sys.platform == "win32":
             return with_slashes(os.path.join(os.path.abspath(drive), rest))
         return with_slashes(os.path.join(os.getcwd(), path))
 
-    def directory_of_script(script: str) -> str:
-        """Return the directory that Python puts on `sys.path` for a script."""
-        return os.path.dirname(os.path.abspath(script))
-
     def of_descriptor(descriptor: int) -> str | None:
         """Return the path of an open file, or None if the system does not tell it."""
         path = ctypes.create_unicode_buffer(_PATH_MAX)
@@ -92,10 +88,6 @@ else:
         """Return a path that does not depend on the working directory. If it can, it ends with the given path."""
         # Avoid `abspath`, which collapses `..` without regard to symbolic links.
         return path if os.path.isabs(path) else os.path.join(os.getcwd(), path)
-
-    def directory_of_script(script: str) -> str:
-        """Return the directory that Python puts on `sys.path` for a script."""
-        return os.path.dirname(os.path.realpath(script))
 
     def of_descriptor(descriptor: int) -> str | None:
         """Return the path of an open file, or None if the system does not tell it."""

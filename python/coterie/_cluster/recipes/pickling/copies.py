@@ -79,10 +79,8 @@ def _shallow_copier(value: Any, read_only: bool) -> Callable[[], Any]:
     return value.copy().copy  # type: ignore[no-any-return]
 
 
-def copy_of(value: _T, *, read_only: bool = False) -> _T:
+def copy_of(value: _T) -> _T:
     """Return a deep copy."""
-    if read_only:
-        return guarded_copy(value)
     copier = copier_of(value)
     return copy.deepcopy(value) if copier is None else copier()
 

@@ -148,11 +148,6 @@ def stored_item_of(item: TakenItem) -> StoredItem:
     return item._stored  # noqa: SLF001 - the package's accessor for this private attribute
 
 
-def is_pending(item: TakenItem) -> bool:
-    """Return whether an item still has to be finished or given back."""
-    return item._is_pending()  # noqa: SLF001 - hidden from users
-
-
 def return_later(item: TakenItem) -> None:
     """Give an item back in the background without using up a try, unless it has ended."""
     item._end_later(Return(stored_item_of(item).untried()))  # noqa: SLF001 - hidden from users
