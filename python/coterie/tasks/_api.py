@@ -16,7 +16,7 @@ from coterie._base import deferred, simulated
 from coterie._base.awaitables import in_thread
 from coterie._base.durations import in_seconds
 from coterie._base.inspection.frames import find_running_module
-from coterie._cluster.client.arguments import refused, seconds, text, whole_number
+from coterie._cluster.client.arguments import checked_flag, refused, seconds, text, whole_number
 from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.client.holds import checked_ttl
 from coterie._cluster.client.keys import prefix_of
@@ -45,7 +45,7 @@ from coterie.tasks._store import (
     JobStore,
     TaskSpec,
 )
-from coterie.tasks._task import Task, checked_flag
+from coterie.tasks._task import Task
 
 P = ParamSpec("P")
 R = TypeVar("R")

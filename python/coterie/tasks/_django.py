@@ -33,7 +33,7 @@ from django.utils import timezone
 from django.utils.json import normalize_json
 from django.utils.module_loading import import_string
 
-from coterie._cluster.client.arguments import refused
+from coterie._cluster.client.arguments import checked_flag
 from coterie._cluster.connect.client_sync import Client
 from coterie._cluster.connect.following import has_shared_client, shared_client
 from coterie._cluster.recipes.queues.backlog import Retries, checked_delay, described
@@ -210,9 +210,7 @@ class DjangoBackend(BaseTaskBackend):  # type: ignore[misc]
         result_ttl = options.pop("result_ttl", timedelta(days=1))
         budget = options.pop("result_budget", DEFAULT_BUDGET)
         hold_timeout = options.pop("hold_timeout", JobStore.hold_timeout)
-        on_commit = options.pop("enqueue_on_commit", False)
-        if not isinstance(on_commit, bool):
-            raise refused("enqueue_on_commit", on_commit, "True or False")
+        on_commit = checked_flag("enqueue_on_commit", options.pop("enqueue_on_commit", False))
         store = new_store(name, None, result_ttl, budget, options, _QueueStore)
         Retries(store.tries, ())  # checks the number
         store.url = url

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from coterie._cluster.client.cores import OUTAGES, Compare, Step
 from coterie._cluster.recipes.queues.backlog import (
@@ -20,8 +20,10 @@ from coterie._cluster.recipes.queues.backlog import (
 )
 from coterie._cluster.recipes.queues.enqueue_listeners import note_enqueued
 from coterie.exceptions import RequestError
-from coterie.tasks._store import JobStore
 from coterie.tasks._values import encode_handler, handler_name, to_json
+
+if TYPE_CHECKING:
+    from coterie.tasks._store import JobStore
 
 # The largest job that its handler's job contains. The handler of a larger one reads it from the failure.
 _CALL_MAX = REQUEST_MAX // 3

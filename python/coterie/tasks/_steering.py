@@ -15,6 +15,7 @@ from coterie._cluster.recipes.queues.queues_sync import consumer_of
 from coterie._cluster.recipes.queues.scheduling import Links
 from coterie._cluster.recipes.queues.survey import QueueSurvey
 from coterie.exceptions import QuotaError
+from coterie.tasks._endings import rewriting
 from coterie.tasks._records import encode_record
 from coterie.tasks._states import CANCELED
 
@@ -104,13 +105,8 @@ def cancellation(store: JobStore, item: StoredItem, progress: bytes) -> list[Ste
 def _ask_to_stop(store: JobStore, item: StoredItem) -> bool:
     """Mark a running job as canceled. It stays with its worker, which can now end it in no other way."""
     value = with_rules(item.value, rules_of(item.value) | {"canceled": True})
-    marked = item._replace(key=store.keys.item_prefixes[1] + item.name, value=value)
-    steps: list[Step] = [
-        ("put", marked.key, marked.record()),
-        ("put", store.key("stop", item.name.decode()), b"", _STOP_TTL),
-    ]
-    steps += [("delete", item.key, False)] if marked.key != item.key else []
-    return store.commit([unchanged(item)], steps)[0]
+    stop: Step = "put", store.key("stop", item.name.decode()), b"", _STOP_TTL
+    return store.commit([unchanged(item)], [*rewriting(store, item, value), stop])[0]
 
 
 def discard(store: JobStore, job: str) -> bool:

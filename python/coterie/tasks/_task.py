@@ -11,7 +11,7 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, cast, overload
 from uuid import UUID
 
-from coterie._cluster.client.arguments import refused, text
+from coterie._cluster.client.arguments import checked_flag, refused, text
 from coterie._cluster.client.holds import checked_ttl
 from coterie.exceptions import ConfigError
 from coterie.tasks._batches import Arguments, Batches, JobOptions
@@ -346,10 +346,3 @@ def _checked_time(name: str, time: object) -> datetime:
     if not isinstance(time, datetime) or time.utcoffset() is None:
         raise refused(name, time, "a datetime with a time zone; astimezone() adds the local one")
     return time
-
-
-def checked_flag(name: str, value: object) -> bool:
-    """Return an argument that must be True or False."""
-    if not isinstance(value, bool):
-        raise refused(name, value, "True or False")
-    return value

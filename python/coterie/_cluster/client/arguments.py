@@ -30,6 +30,13 @@ def refused(name: str, value: object, expected: str) -> ConfigError:
     return ConfigError(f"{name} is {safe_repr(value)}; it must be {expected}")
 
 
+def checked_flag(name: str, value: object) -> bool:
+    """Return an argument that must be True or False."""
+    if not isinstance(value, bool):
+        raise refused(name, value, "True or False")
+    return value
+
+
 def seconds(name: str, value: SupportsFloat | timedelta, *, or_zero: bool = False) -> float:
     """Return a positive number of seconds."""
     number = float_or_nan(in_seconds(value))

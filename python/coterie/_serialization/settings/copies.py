@@ -20,7 +20,7 @@ from coterie._base.inspection.objects import list_slots, read_namespace
 from coterie._serialization.reducing import UnpickledAsCall
 from coterie._serialization.settings.digests import digest_value
 from coterie._serialization.settings.places import Place, Places
-from coterie._serialization.settings.values import Scope, is_immutable
+from coterie._serialization.settings.values import Scope, compares_by_identity, is_immutable
 from coterie.exceptions import ConfigError
 
 #: The containers that can be filled.
@@ -84,29 +84,16 @@ class Copier:
         kind = type(thing)
         if not (_is_plain(kind) or is_fillable(thing)) or (reference := self.refer(thing)) is None:
             return None
+        arguments = self.counterparts, reference, kind
         # The contents are the reduction's state, so that they may refer back to the object.
         if kind in CONTAINERS:
-            return (
-                Counterparts.find,
-                (self.counterparts, reference, kind),
-                copy.copy(thing),
-                None,
-                None,
-                _fill,
-            )
+            return Counterparts.find, arguments, copy.copy(thing), None, None, _fill
         if base := _find_base(kind):
             items = list.copy(thing) if base is list else dict(base.items(thing))
             contents = items, dict(read_namespace(thing))
-            return (
-                Counterparts.find,
-                (self.counterparts, reference, kind),
-                contents,
-                None,
-                None,
-                _fill_subclass,
-            )
+            return Counterparts.find, arguments, contents, None, None, _fill_subclass
         state = thing.__reduce_ex__(5)[2]
-        return Counterparts.find, (self.counterparts, reference, kind, list(read_namespace(thing))), state
+        return Counterparts.find, (*arguments, list(read_namespace(thing))), state
 
 
 def _fill(own: Any, contents: Any) -> None:
@@ -169,7 +156,7 @@ class Counterparts:
         return self._found[reference.address]
 
     def _create(self, reference: Reference, kind: Any) -> object:
-        if _is_unique(kind) and self._named:
+        if compares_by_identity(kind) and self._named:
             unnamed = [each for each in reference.places if not self.is_named(each)]
             if kind is object or any(type(self.places.follow(each)) is kind for each in unnamed):
                 raise _refuse(reference)
@@ -177,7 +164,11 @@ class Counterparts:
 
     def _choose(self, reference: Reference, kind: Any) -> object:
         fitting = self._list_fitting(reference, kind)
-        if not fitting and _is_unique(kind) and (module := reference.places[0][0]) not in sys.modules:
+        if (
+            not fitting
+            and compares_by_identity(kind)
+            and (module := reference.places[0][0]) not in sys.modules
+        ):
             # The task may import it later, and would then have two objects.
             with contextlib.suppress(ImportError):
                 import_module(module)
@@ -187,7 +178,7 @@ class Counterparts:
         fitting = unnamed or fitting
         if len(fitting) > 1:
             fitting = [own for own in fitting if self._is_equal(reference, own)] or fitting
-        if len(fitting) > 1 and unnamed and _is_unique(kind) and self._named:
+        if len(fitting) > 1 and unnamed and compares_by_identity(kind) and self._named:
             raise _refuse(reference)
         return fitting[0] if fitting else None
 
@@ -207,11 +198,6 @@ class Counterparts:
 
     def _is_equal(self, reference: Reference, own: object) -> bool:
         return reference.digest is not None and reference.digest == digest_value(own, self._scope)
-
-
-def _is_unique(kind: Any) -> bool:
-    """Return whether the instances of a class equal only themselves, and so not their copies."""
-    return kind.__eq__ is object.__eq__
 
 
 def _refuse(reference: Reference) -> ConfigError:

@@ -31,6 +31,7 @@ from coterie._serialization.settings.checksums import compute_checksum
 from coterie._serialization.settings.values import (
     DEFINITIONS,
     Scope,
+    compares_by_identity,
     is_constant,
     is_filled_getter,
     is_proxy,
@@ -458,7 +459,7 @@ class _Summarizer:
 
     def _find_name(self, value: object) -> str | None:
         """Return the first global that holds an object which only equals itself, such as a sentinel."""
-        if not _has_identity(value):
+        if not compares_by_identity(type(value)):
             return None
         if self._names is None:
             self._names = {id(each): name for name, each in reversed(self._variables.items())}
@@ -476,7 +477,7 @@ class _Summarizer:
         if (configuration := _read_configuration(value)) is not None:
             return self._summarize(configuration)
         # A part of a client, such as its pool, changes with each use, except for its address. A factory holds options.
-        if self._nesting and _has_identity(value) and not callable(value):
+        if self._nesting and compares_by_identity(type(value)) and not callable(value):
             return self._summarize(read_namespace(value).get("url"))
         whole = compute_checksum(value, skips_cached=True)
         if whole is not None or self._nesting == _NESTING_MAX:
@@ -549,7 +550,7 @@ def _read_options(value: object) -> dict[str, Any]:
                 not is_standard(kind)
                 and getattr(getattr(kind, name[1:], None), "fset", None) is not None
                 and each is not None
-                and not _has_identity(each)
+                and not compares_by_identity(type(each))
             )
         )
     }
@@ -568,12 +569,6 @@ def _is_scalar(value: object) -> bool:
 def _is_model(value: object) -> bool:
     """Return whether an object is one of pydantic's models."""
     return issubclass(type(value), getattr(sys.modules.get("pydantic.main"), "BaseModel", ()))
-
-
-def _has_identity(value: object) -> bool:
-    """Return whether an object equals only itself."""
-    kind: Any = type(value)
-    return kind.__eq__ is object.__eq__
 
 
 def _name_function(function: FunctionType) -> str:

@@ -16,7 +16,13 @@ from coterie._base.inspection.objects import stored_attributes
 from coterie._serialization import introspection
 from coterie._serialization.fingerprints import ATOMS
 from coterie._serialization.settings.digests import ITEM, Digests
-from coterie._serialization.settings.values import Scope, is_proxy, name_kind, read_parts
+from coterie._serialization.settings.values import (
+    Scope,
+    compares_by_identity,
+    is_proxy,
+    name_kind,
+    read_parts,
+)
 
 #: Says for each key of a module's `Digests` whether it can be a setting.
 Candidates = dict[str, bool]
@@ -90,7 +96,7 @@ def _list_parts(value: Any, scope: Scope) -> Iterable[object] | None:  # noqa: P
         return attributes
     # A library's value, such as a path or an array, can equal another one. A lock, a client or a generator cannot.
     is_empty = issubclass(kind, Sized) and getattr(value, "shape", None) != () and not _count(value)
-    return () if kind.__eq__ is object.__eq__ or is_empty else None
+    return () if compares_by_identity(kind) or is_empty else None
 
 
 def _count(value: Any) -> int:

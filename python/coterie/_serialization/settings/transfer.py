@@ -19,6 +19,7 @@ from coterie._serialization.settings.digests import digest_value
 from coterie._serialization.settings.places import Place
 from coterie._serialization.settings.values import (
     Scope,
+    compares_by_identity,
     is_filled_getter,
     name_kind,
     read_parts,
@@ -127,7 +128,7 @@ class Sender:
         if kind is io.TextIOWrapper:
             module = "sys"
         elif (
-            kind.__eq__ is not object.__eq__
+            not compares_by_identity(kind)
             or callable(thing)
             or stored_attributes(thing)
             or self._scope.has_class(kind)

@@ -111,6 +111,11 @@ def is_immutable(value: Any) -> bool:
     return value is None or kind.__hash__ not in (None, object.__hash__)
 
 
+def compares_by_identity(kind: Any) -> bool:
+    """Return whether the instances of a class equal only themselves, and so not their copies."""
+    return kind.__eq__ is object.__eq__
+
+
 def refuse_object(thing: object) -> NoReturn:
     """A reducer for objects that must not be copied."""
     raise TypeError(f"cannot pickle {type(thing).__name__!r} object")

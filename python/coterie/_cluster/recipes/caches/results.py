@@ -113,10 +113,7 @@ class Keys:
 
     def of(self, args: Arguments, named: Keywords) -> tuple[str, bytes]:
         """Return a call's key, and the suffix that a stored result must have to be valid for this call."""
-        if self._signature is not None:
-            bound = self._bind(self._signature, args, named, _is_default)
-            args = bound.args
-            named = bound.kwargs
+        args, named = self._normalized(args, named, _is_default)
         # Sorted, so that the order of keyword arguments does not matter.
         if not (digest := digest_of((args, sorted(named.items())))):
             raise ConfigError(
@@ -128,20 +125,15 @@ class Keys:
 
     def plain_key(self, args: Arguments, named: Keywords) -> str | None:
         """Return a key that all calls with equal arguments have in common; None if they have no plain form."""
-        if self._signature is not None:
-            bound = self._bind(self._signature, args, named, _equals_default)
-            args = bound.args
-            named = bound.kwargs
+        args, named = self._normalized(args, named, _equals_default)
         digest = plain_digest((args, sorted(named.items())))
         return self._home + digest if digest else None
 
-    def _bind(
-        self,
-        signature: inspect.Signature,
-        args: Arguments,
-        named: Keywords,
-        is_default: Callable[[object, inspect.Parameter], bool],
-    ) -> inspect.BoundArguments:
+    def _normalized(
+        self, args: Arguments, named: Keywords, is_default: Callable[[object, inspect.Parameter], bool]
+    ) -> tuple[Arguments, Keywords]:
+        if (signature := self._signature) is None:
+            return args, named
         if self._ignore:
             bound = signature.bind_partial(*args, **named)
             for each in map(signature.parameters.__getitem__, self._ignore):
@@ -159,7 +151,7 @@ class Keys:
             for each in parameters:
                 if each.default is not each.empty and is_default(bound.arguments[each.name], each):
                     del bound.arguments[each.name]
-        return bound
+        return bound.args, bound.kwargs
 
 
 class CachedCall:

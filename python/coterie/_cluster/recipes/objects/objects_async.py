@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Self, cast
 
 from coterie._base.exports import public
-from coterie._cluster.client.arguments import refused
+from coterie._cluster.client.arguments import checked_flag
 from coterie._cluster.client.connections import keep, opening
 from coterie._cluster.client.contexts_async import BaseClient, context_of
 from coterie._cluster.client.tasks import OPERATORS_WAIT
@@ -235,8 +235,7 @@ def shared_object(follower: ObjectFollower, source: Source, *, linearizable: boo
 def check_flags(**flags: object) -> None:
     """Raise `ConfigError` unless each argument is True or False."""
     for name, value in flags.items():
-        if not isinstance(value, bool):
-            raise refused(name, value, "True or False")
+        checked_flag(name, value)
 
 
 async def open_object(
