@@ -335,7 +335,7 @@ def look():
         plans.QUEUE.append(plans.FREE)
         plans.RATES["a"] = 5
         plans.QUOTE = plans.Quote(plans.RATES)
-        plans.GRAPH = [plans.FaultPlan(number) for number in range(30)]
+        plans.GRAPH = [plans.Plan(number) for number in range(30)]
         for node in plans.GRAPH: node.links = [plans.GRAPH[node.price - 1]]
         print(run(settings=["plans." + name for name in {names!r}.split()] or ["plans"]))
     """
