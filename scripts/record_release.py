@@ -498,7 +498,7 @@ NOT_PICKLED = {
     "coterie.django": "Cache",
     "coterie.limits": "*",
     "coterie.metrics": "MetricsServer",
-    "coterie.raft": "Node answers.Answer errors.Error events.ThreadEvent messages.Message records.Record requests.Request",
+    "coterie.raft": "Node answers.Answer errors.Error events.Event messages.Message records.Record requests.Request",
     "coterie.ring": "Ring",
     "coterie.sim": "Outbox Random Shrunk World",
     "coterie.tasks": "Job Task Tasks",

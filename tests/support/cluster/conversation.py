@@ -137,7 +137,7 @@ class Application:
         self.applied = raft.Position(0, 0)
         self.terms: dict[int, int] = {}
 
-    def hear(self, event: events.ThreadEvent) -> requests.Request | None:
+    def hear(self, event: events.Event) -> requests.Request | None:
         match event:
             case events.Committed(entries):
                 self.apply(entries)
@@ -382,7 +382,7 @@ class Cluster:
             raise Broken(f"r{asked} was answered twice")
         self.answers[asked] = answer
 
-    def notify(self, name: int, event: events.ThreadEvent) -> None:
+    def notify(self, name: int, event: events.Event) -> None:
         self.say(
             ALL if isinstance(event, events.Read | events.Write | events.Discard) else OUTCOMES,
             f"{name} {event}",
