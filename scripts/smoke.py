@@ -39,7 +39,7 @@ def check_example(source: str, expected: str) -> None:
     with tempfile.TemporaryDirectory() as directory:
         script = pathlib.Path(directory, "example.py")
         script.write_text(source, encoding="utf-8")
-        output = subprocess.check_output([sys.executable, script], text=True, timeout=100)
+        output = subprocess.check_output([sys.executable, script], cwd=directory, text=True, timeout=100)
     assert output == expected, f"{source}\nhas printed:\n{output}"
 
 

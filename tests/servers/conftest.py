@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import gc
 import os
 import shutil
 import signal
@@ -34,6 +35,11 @@ PROGRAMS = Path(__file__).parents[2] / ".venv/servers"
 def free_port() -> int:
     """A port that no process uses."""
     return free_ports(1)[0]
+
+
+def pytest_collection_finish() -> None:
+    """Hide what the tests have imported from the garbage collector, during whose long visit a lease would expire."""
+    gc.freeze()
 
 
 @pytest.fixture
