@@ -13,6 +13,7 @@ import threading
 from typing import NamedTuple
 
 from coterie._base.awaitables import in_thread
+from coterie._base.exports import public
 from coterie._cluster.client.cores import OUTAGES
 from coterie.exceptions import QuotaError
 from coterie.tasks._new_jobs import ARGUMENTS_MAX
@@ -170,6 +171,7 @@ def current_run() -> Run | None:
     return run if run is not None and id(run.job) in _runs and run.process == os.getpid() else None
 
 
+@public("coterie.tasks")
 def current_job() -> RunningJob | None:
     """Return the job that the calling code runs for; None outside of a job, as when a task is called directly.
 
