@@ -39,7 +39,7 @@ _WAITS = {
     "commit": ", held for its transaction",
     "turn": ", rate-limited",
     "concurrency": ", at its task's concurrency",
-    "worker": ", unknown to all workers",
+    "worker": ", with no worker for its task",
 }
 # The most ids of awaited jobs, and the most characters of arguments or progress, that a line shows.
 _JOBS_MAX = 3
@@ -143,6 +143,8 @@ def _print_job(row: JobRow, status: str, width: int | None, *, names_queue: bool
         *(f"{name}={it!r}" for name, it in (row["kwargs"] or {}).items()),
     ]
     call = f"{row['task']}({'...' if row['args'] is None else ', '.join(arguments)[:width]})"
+    if not row["task"] and row["args"] is not None:
+        call = "(an item that is no job)"
     queue = f" of {row['queue']}" if names_queue else ""
     print(escaped(f"{row['id']} {call}{queue} {_describe_state(row, status)}".encode(errors="replace")))
     if details := (row["traceback"] or row["reason"]) if status == "failed" else row["error"]:
@@ -173,7 +175,8 @@ def _describe_wait(row: JobRow) -> str:
         return f"has returned the job {row['depends_on'][0]}, and waits for {'it' if jobs else 'a worker'}"
     state = f"waits for try {row['tries'] + 1}" + (f", due {row['due']}" if row["due"] else "")
     state += f", in the line {row['line']}" if "line" in row else ""
-    state += f", because {row['refusal']}" if "refusal" in row else _WAITS.get(row.get("waits_for", ""), "")
+    waits = _WAITS if row["task"] else _WAITS | {"worker": ", with no consumer"}
+    state += f", because {row['refusal']}" if "refusal" in row else waits.get(row.get("waits_for", ""), "")
     if jobs:
         more = f" and {len(jobs) - _JOBS_MAX:,} more" if len(jobs) > _JOBS_MAX else ""
         state += f", after the {'job' if len(jobs) == 1 else 'jobs'} {', '.join(jobs[:_JOBS_MAX])}{more}"

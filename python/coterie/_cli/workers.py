@@ -86,7 +86,7 @@ def _print_queue(queue: _Row) -> None:
         age = counts.oldest_due_seconds
         oldest = f"; the oldest has been due for {timedelta(seconds=round(age))}" if age else ""
         others = f"{counts.running} running, {counts.failed} failed"
-        _print(f"  {task or 'items that are no jobs'}: {describe_waiting(counts)}, {others}{oldest}")
+        _print(f"  {task or 'items that are no jobs'}: {describe_waiting(task, counts)}, {others}{oldest}")
     for task in queue["paused"]:
         _print(f"  the task {task} is paused")
     for worker in queue["workers"]:

@@ -22,7 +22,7 @@ _REASONS = {
     "line": "behind another job in their line",
     "delay": "delayed",
     "jobs": "waiting for other jobs",
-    "no worker": "unknown to all workers",
+    "no worker": "with no worker for the task",
     "refused": "given back by a worker",
 }
 
@@ -40,9 +40,10 @@ def paused_tasks(store: JobStore) -> list[str]:
     return sorted(unquote(entry.key.rpartition(b"/")[2]) for entry in entries)
 
 
-def describe_waiting(counts: TaskCounts) -> str:
-    """Return how many jobs of a task wait, and why."""
-    reasons = ", ".join(f"{count} {_REASONS[reason]}" for reason, count in counts.waits_for.items())
+def describe_waiting(task: str, counts: TaskCounts) -> str:
+    """Return how many jobs of a task wait, and why. The items that are no jobs have an empty `task`."""
+    words = _REASONS if task else _REASONS | {"no worker": "with no consumer"}
+    reasons = ", ".join(f"{count} {words[reason]}" for reason, count in counts.waits_for.items())
     reasons += f", because {counts.refusal}" if counts.refusal else ""
     return f"{counts.waiting} waiting" + (f" ({reasons})" if reasons else "")
 
@@ -58,4 +59,4 @@ def log_jobs_left(store: JobStore) -> None:
         return
     for task, counts in tasks.items():
         if counts.waiting:
-            _log.info("the burst leaves jobs of %s", escape_line(f"{task}: {describe_waiting(counts)}"))
+            _log.info("the burst leaves jobs of %s", escape_line(f"{task}: {describe_waiting(task, counts)}"))

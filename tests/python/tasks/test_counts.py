@@ -22,6 +22,11 @@ def tasks():
         yield Tasks("shop", client)
 
 
+def command(shop, *words):
+    line = [sys.executable, "-m", "coterie", *words, "--queue", "shop", "--url", shop.member.url]
+    return subprocess.run(line, capture_output=True, text=True, check=True).stdout
+
+
 def test_counts_tell_the_states_and_the_reasons(tasks, monkeypatch):
     now = float(int(time.time()))
     monkeypatch.setattr(time, "time", lambda: now)
@@ -59,7 +64,7 @@ def test_other_data_in_the_key_of_a_rate_limit_is_a_reason(tasks):
         tasks.client.kv[entry.key] = "other data"
         counts = tasks.counts()["abs"]
     assert counts.waits_for == {"rate key": 2}
-    assert describe_waiting(counts) == "2 waiting (2 under a rate limit whose key holds other data)"
+    assert describe_waiting("abs", counts) == "2 waiting (2 under a rate limit whose key holds other data)"
 
 
 def test_a_burst_says_which_jobs_it_leaves(tasks, caplog):
@@ -79,31 +84,41 @@ def test_a_real_burst_names_a_rate_limit_and_an_unknown_task(shop):
         shop.enqueue(task, 1)
     shop.burst()
     assert "leaves jobs of abs: 3 waiting (3 held back by the rate limit)" in shop.read("log")
-    assert "leaves jobs of renamed: 1 waiting (1 unknown to all workers)" in shop.read("log")
+    assert "leaves jobs of renamed: 1 waiting (1 with no worker for the task)" in shop.read("log")
 
 
 @pytest.mark.slow
 @pytest.mark.ci
 def test_the_commands_need_only_the_name_of_the_queue(shop):
-    def command(*words):
-        line = [sys.executable, "-m", "coterie", *words, "--queue", "shop", "--url", shop.member.url]
-        return subprocess.run(line, capture_output=True, text=True, check=True).stdout
-
     shop.write("tasks.task(abs)")
     job = shop.enqueue("renamed", 1)
     shop.enqueue("abs", 1, 2)
     shop.start()
     eventually(lambda: "no registered task is named 'renamed'" in shop.read("log"))
-    assert "renamed: 1 waiting (1 unknown to all workers), 0 running, 0 failed; the oldest" in command(
-        "workers"
+    assert "renamed: 1 waiting (1 with no worker for the task), 0 running, 0 failed; the oldest" in command(
+        shop, "workers"
     )
-    assert json.loads(command("workers", "--json"))["tasks"]["renamed"]["waits_for"] == {"no worker": 1}
-    assert f"{job.id} renamed(1) waits for try 1, unknown to all workers" in command(
-        "jobs", "--status=waiting"
+    assert json.loads(command(shop, "workers", "--json"))["tasks"]["renamed"]["waits_for"] == {"no worker": 1}
+    assert f"{job.id} renamed(1) waits for try 1, with no worker for its task" in command(
+        shop, "jobs", "--status=waiting"
     )
-    eventually(lambda: "takes other arguments" in command("jobs", "--status=waiting"))
-    assert command("jobs", "--task=renamed", "--pause") == "paused renamed\n"
+    eventually(lambda: "takes other arguments" in command(shop, "jobs", "--status=waiting"))
+    assert command(shop, "jobs", "--task=renamed", "--pause") == "paused renamed\n"
     assert shop.tasks.counts()["renamed"].waits_for == {"paused": 1}
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_the_commands_tell_a_plain_item_from_a_job_without_a_worker(shop):
+    shop.write("tasks.task(abs)")
+    shop.enqueue("abs", 1)
+    shop.member.queue("shop").put("text")
+    jobs = command(shop, "jobs", "--status=waiting")
+    assert " (an item that is no job) waits for try 1, with no consumer\n" in jobs
+    assert " abs(1) waits for try 1, with no worker for its task\n" in jobs
+    counts = command(shop, "workers")
+    assert "items that are no jobs: 1 waiting (1 with no consumer)" in counts
+    assert "abs: 1 waiting (1 with no worker for the task)" in counts
 
 
 @pytest.mark.slow
