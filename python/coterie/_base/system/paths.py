@@ -1,7 +1,7 @@
 """Local paths, in the form that fsspec gives them: strings with forward slashes."""
 
 # Paths are strings here, because pathlib would normalize them.
-# ruff: noqa: PTH100, PTH109, PTH117, PTH118, PTH120
+# ruff: noqa: PTH100, PTH109, PTH117, PTH118
 
 from __future__ import annotations
 
