@@ -117,6 +117,9 @@ class _Cache(Cache[BaseClient]):
 
     async def invalidate_method(self, instance: object, /, *args: object, **named: object) -> None:
         """Call `invalidate` for a method of an instance."""
+        # From Python 3.13 on, a class method is not bound here, so its callers pass the class on every version.
+        if isinstance(instance, type) and args and args[0] is instance:
+            args = args[1:]
         await self.invalidate(instance, *args, **named)
 
     async def delete(self) -> None:
