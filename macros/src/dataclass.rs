@@ -70,10 +70,15 @@ fn conversion(variant: &Variant, module: &str) -> Result<(TokenStream, TokenStre
     let name = class_name(&variant.name, &variant.attributes)?;
     let shown = quote!(#pattern => {
         let class = crate::words::class!(py, #module, #name)?;
-        class.call1((#(crate::words::PythonValue::show(#bindings, py)?,)*))
+        let fields: [pyo3::Bound<'_, pyo3::PyAny>; _] = [#(crate::words::PythonValue::show(#bindings, py)?),*];
+        class.call1(pyo3::types::PyTuple::new(py, fields)?)
     });
     let names = variant.fields.iter().map(field_name).collect::<Result<Vec<_>>>()?;
-    let value = variant.value(names.iter().map(|name| quote!(crate::words::field(value, #name)?)));
+    let value = variant.value(
+        names
+            .iter()
+            .map(|name| quote!(crate::words::field(value, crate::cached::intern!(value.py(), #name))?)),
+    );
     let read = quote! {
         if value.is_exact_instance(crate::words::class!(value.py(), #module, #name)?) {
             return Ok(Some(#value));

@@ -68,9 +68,11 @@ mod _coterie {
     #[pymodule_export]
     use super::cluster::patch::{patch_apply, patch_between};
     #[pymodule_export]
-    use super::cluster::rate::rate_decide;
+    use super::cluster::queues::{
+        QueueCopy, QueueReads, queue_consumer_keys, queue_last_changes, queue_watched_prefix,
+    };
     #[pymodule_export]
-    use super::cluster::scheduler::{QueueScheduler, queue_profile};
+    use super::cluster::rate::{rate_decide, rate_refund};
     #[pymodule_export]
     use super::cluster::simulated::PySimulatedCluster;
     #[pymodule_export]

@@ -1,6 +1,6 @@
 //! Converts protocol values to frozen Python dataclasses that have the same names and fields as the Rust types.
 
-use std::fmt::Debug;
+use std::fmt::{Debug, Display};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -42,12 +42,15 @@ macro_rules! dataclasses {
 pub(crate) use dataclasses;
 
 /// Reads the field `name` of `value`. Error messages include the class name and the field name.
-pub(crate) fn field<T: PythonValue>(value: &Bound<'_, PyAny>, name: &str) -> PyResult<T> {
-    T::read(&value.getattr(name)?).map_err(|error| wrong_field(value, name, error))
+pub(crate) fn field<'py, T: PythonValue>(
+    value: &Bound<'py, PyAny>,
+    name: impl IntoPyObject<'py, Target = PyString> + Display + Copy,
+) -> PyResult<T> {
+    T::read(&value.getattr(name)?).map_err(|error| wrong_field(value, &name, error))
 }
 
 // `field` is generic, so it is compiled once per type. This part is split off to be compiled only once.
-fn wrong_field(value: &Bound<'_, PyAny>, name: &str, error: PyErr) -> PyErr {
+fn wrong_field(value: &Bound<'_, PyAny>, name: &dyn Display, error: PyErr) -> PyErr {
     let py = value.py();
     let message = format!("{}.{name}: {}", type_name(value), error.value(py));
     let wrong = if error.is_instance_of::<PyTypeError>(py) {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use coterie_macros::{Describe, Wire};
 
 /// The newest version of the command semantics that this build supports.
-pub const SEMANTICS: u16 = 11;
+pub const SEMANTICS: u16 = 12;
 
 /// The first semantics version in which the store's quota is set through the log.
 pub const LOGGED_QUOTA_FROM: u16 = 5;

@@ -1,6 +1,8 @@
 //! Python's message modules are generated from the declarations in Rust.
 //! `COTERIE_REWRITE=1 cargo test declarations` regenerates them.
 
+mod queues;
+
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::fs;
@@ -43,10 +45,10 @@ const WIDTH: usize = 120;
 #[test]
 fn python_has_the_messages_that_rust_declares() {
     let mut outdated = Vec::new();
-    for module in MODULES {
-        let file = format!("python/{}.py", module[0].module.replace('.', "/"));
+    let modules = MODULES.iter().map(|module| (module[0].module, Writer::new(module).write()));
+    for (module, written) in modules.chain([queues::module()]) {
+        let file = format!("python/{}.py", module.replace('.', "/"));
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(&file);
-        let written = Writer::new(module).write();
         if std::env::var_os("COTERIE_REWRITE").is_some() {
             fs::write(path, written).expect("a module can be written");
         } else if fs::read_to_string(path).ok().as_deref() != Some(&written) {

@@ -29,7 +29,8 @@ _MOVED_MODULES = {
     **_moved("_cluster.recipes", "_cluster.recipes.objects", "attributes fingerprints imports methods"),
     **_moved("_cluster.recipes", "_cluster.recipes.objects", "object_copies plain proxies records"),
     **_moved("_cluster.recipes", "_cluster.recipes.pickling", "pickles shapes"),
-    **_moved("_cluster.recipes", "_cluster.recipes.queues", "backlog"),
+    "_cluster.recipes.backlog": ("_base.former",),
+    "_cluster.recipes.queues.backlog": ("_base.former",),
     **_moved("_cluster.recipes", "_cluster.recipes.transactions", "commit databases parts"),
     **{
         f"_cluster.recipes.{twin}.{name}": _recipes(*modules)
@@ -38,7 +39,6 @@ _MOVED_MODULES = {
             "barriers": [f"barriers_{suffix}"],
             "caches": [f"caches.caches_{suffix}", "caches.results"],
             "calls": [f"objects.calls_{suffix}"],
-            "choosers": [f"queues.choosers_{suffix}"],
             "databases": [f"transactions.databases_{suffix}"],
             "drivers": [f"transactions.drivers_{suffix}"],
             "mirrors": [f"followers_{suffix}", f"mirrors_{suffix}"],
@@ -108,6 +108,10 @@ _TEXTBOOK_NAMES = frozenset(
         "paxos",
     }
 )
+
+
+class Layout:
+    """Stands for the keys of a queue in the pickles of `Tasks` objects up to 0.11.0. Nothing reads it."""
 
 
 def _find_successors(module: str) -> list[str] | None:

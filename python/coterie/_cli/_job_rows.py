@@ -7,10 +7,10 @@ import time
 from datetime import UTC, datetime
 from typing import Any
 
-from coterie._cluster.recipes.queues.backlog import PARKED, StoredItem, line_of, refusal_in, rules_of
+from coterie._cluster.recipes.queues.messages import JobDetails, JobStatus
 from coterie._cluster.recipes.queues.survey import TaskCounts
-from coterie.tasks._counts import count_tasks, paused_tasks
-from coterie.tasks._records import JobInfo, failure_of, failures_of, list_jobs
+from coterie.tasks._counts import count_tasks
+from coterie.tasks._records import JobInfo, failure_of, failures_of, info_of, list_jobs
 from coterie.tasks._store import JobStore
 
 #: A job as --json prints it.
@@ -21,7 +21,7 @@ _WAITS_FOR = {"rate": "turn", "concurrency": "concurrency", "no worker": "worker
 _NEVER = datetime.fromtimestamp(0, UTC)
 
 
-def read_rows(store: JobStore, status: str, ids: list[str] | None) -> list[JobRow]:
+def read_rows(store: JobStore, status: JobStatus, ids: list[str] | None) -> list[JobRow]:
     """Return the jobs with a status, in the order in which they are printed. With `ids`, return only those."""
     if not ids:
         return _all_rows(store, status)
@@ -29,13 +29,10 @@ def read_rows(store: JobStore, status: str, ids: list[str] | None) -> list[JobRo
     if status != "failed":
         return [row for row in _all_rows(store, status) if job_name(row["id"]) in names]
     # A queue may have very many failures, so read only these.
-    kv = store.client.kv
-    entries = filter(None, (kv.entry(store.key("failed", name)) for name in names))
-    rows = []
-    for item in sorted(map(StoredItem.of, entries), key=lambda item: item.created):
-        last_try = json.loads(kv.get(store.keys.traces + item.name, b"{}"))
-        rows.append(_row(store, failure_of(store, item, last_try)._asdict()))
-    return rows
+    failures = sorted(
+        (job for job in store.read_details([*names]) if job.status == status), key=lambda job: job.created
+    )
+    return [_row(store, failure_of(store, job)._asdict()) for job in failures]
 
 
 def job_name(id: str) -> str:
@@ -43,15 +40,13 @@ def job_name(id: str) -> str:
     return id.rpartition("-")[2]
 
 
-def _all_rows(store: JobStore, status: str) -> list[JobRow]:
+def _all_rows(store: JobStore, status: JobStatus) -> list[JobRow]:
     if status == "failed":
         return [_row(store, failure._asdict()) for failure in failures_of(store)]
-    infos = [*list_jobs(store, status, None, "")]
+    jobs = [*list_jobs(store, status, None, "")]
     if status in ("waiting", "running"):
-        return _live_rows(store, infos)
-    if status == "done" and store.keeps_history:
-        histories = store.read_values([store.key("history", job_name(info.id)).encode() for info in infos])
-        infos = [*map(_with_history, infos, histories)]
+        return _live_rows(store, jobs)
+    infos = [_with_history(info_of(store, job), job.history) for job in jobs]
     infos.sort(key=lambda info: info.finished_at or _NEVER)
     return [_row(store, info._asdict()) for info in infos]
 
@@ -66,7 +61,7 @@ def _row(store: JobStore, fields: JobRow) -> JobRow:
     return row
 
 
-def _with_history(info: JobInfo, history: bytes | None) -> JobInfo:
+def _with_history(info: JobInfo, history: bytes) -> JobInfo:
     """Complete a job of Django, which has a history in place of a record."""
     job, tries = map(json.loads(history or "{}").get, ("job", "tries"))
     if not (job and tries):
@@ -77,40 +72,38 @@ def _with_history(info: JobInfo, history: bytes | None) -> JobInfo:
     return info._replace(enqueued_at=enqueued, started_at=started, finished_at=finished)
 
 
-def _live_rows(store: JobStore, infos: list[JobInfo]) -> list[JobRow]:
-    """Add what only the items tell: the order of the jobs, their lines, and what they wait for."""
-    entries = [entry for prefix in store.keys.item_prefixes for entry in store.client.kv.range(prefix)]
-    items = {item.name.decode(errors="replace"): item for item in sorted(map(StoredItem.of, entries))}
-    by_name = {job_name(info.id): info for info in infos}
-    counts, paused = count_tasks(store), paused_tasks(store)
+def _live_rows(store: JobStore, jobs: list[JobDetails]) -> list[JobRow]:
+    """Return jobs in the order in which workers take them, with their lines and what they wait for."""
+    needed = [*{id for job in jobs if job.status == "waiting" for id in job.needs}]
+    unfinished = {job.id for job in jobs}
+    others = [id for id in needed if id not in unfinished]
+    unfinished |= {
+        id for id, job in zip(others, store.read_details(others), strict=True) if job.status == "running"
+    }
+    counts, paused = count_tasks(store), store.survey().paused_tasks()
     rows = []
-    for name, item in items.items():
-        if (info := by_name.get(name)) is None:
-            continue
-        rows.append(row := _row(store, info._asdict()))
-        if (line := line_of(item.value)) is not None:
-            row["line"] = line
-        if info.status == "waiting":
-            rules = rules_of(item.value)
-            row["has_returned"] = "returned" in rules
-            row["waits_for_jobs"] = [job for job in info.depends_on if job in items]
-            if info.task in paused and "returned" not in rules:
+    for job in sorted(jobs, key=lambda job: (job.priority, job.created, job.path)):
+        rows.append(row := _row(store, info_of(store, job)._asdict()))
+        if job.line is not None:
+            row["line"] = job.line
+        if job.status == "waiting":
+            row["has_returned"] = job.has_returned
+            row["waits_for_jobs"] = [id for id in job.needs if id in unfinished]
+            if job.task in paused and not job.has_returned:
                 row["waits_for"] = "resume"
-            elif "held" in rules and item.due > time.time():
+            elif job.is_held and (job.due or 0) > time.time():
                 row["waits_for"] = "commit"
             elif row["waits_for_jobs"]:
                 row["waits_for"] = "jobs"
-            elif info.task in counts:
-                row |= _why_waiting(store, item, counts[info.task])
+            elif job.task in counts:
+                row |= _why_waiting(job, counts[job.task])
     return rows
 
 
-def _why_waiting(store: JobStore, item: StoredItem, counts: TaskCounts) -> JobRow:
-    if counts.refusal:
-        ticket = store.client.kv.get(store.keys.tickets + item.name, b"")
-        if refusal := refusal_in(ticket, item):
-            return {"waits_for": "worker", "refusal": refusal, "due": None}
-    if item.due != PARKED and item.due > time.time():
+def _why_waiting(job: JobDetails, counts: TaskCounts) -> JobRow:
+    if job.refusal:
+        return {"waits_for": "worker", "refusal": job.refusal, "due": None}
+    if (job.due or 0) > time.time():
         return {}
     names = [name for reason, name in _WAITS_FOR.items() if reason in counts.waits_for]
     return {"waits_for": names[0]} if names else {}

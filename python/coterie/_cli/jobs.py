@@ -11,10 +11,8 @@ from coterie._cli._job_rows import JobRow, job_name, read_rows
 from coterie._cli._shared import Parser, complain, counted
 from coterie._cli.keys import escaped
 from coterie._cli.worker import add_module, open_stores
-from coterie._cluster.recipes.queues.queues_sync import consumer_of
+from coterie._cluster.recipes.queues.messages import Cancel, Discard, QueueAction, Retry
 from coterie.exceptions import ConfigError, TaskError
-from coterie.tasks import _steering as steering
-from coterie.tasks._jobs import Job
 from coterie.tasks._store import JobStore
 from coterie.tasks._values import with_tags
 
@@ -188,18 +186,19 @@ def _change(jobs: Iterable[tuple[JobStore, JobRow]], ids: list[str], args: argpa
     given = {job_name(id): id for id in ids}
     changed: list[str] = []
     kept: list[str] = []
-    stores = set()
+    chosen: dict[JobStore, dict[str, str]] = {}
     for store, row in jobs:
-        stores.add(store)
-        name = job_name(row["id"])
-        if name in given or not ids:
-            (changed if _change_job(store, name, args) else kept).append(given.get(name) or row["id"])
-    for store in stores if args.retry is None else ():
-        consumer_of(store.queue).delete_garbage()
+        if (name := job_name(row["id"])) in given or not ids:
+            chosen.setdefault(store, {})[name] = given.get(name) or row["id"]
+    for store, names in chosen.items():
+        for id, is_changed in zip(names.values(), _change_jobs(store, [*names], args), strict=True):
+            (changed if is_changed else kept).append(id)
     verb = "discarded" if args.retry is None else "retried"
     print(json.dumps(changed) if args.json else f"{verb} {counted(len(changed), 'job')}")
     if kept and args.status == "running":
-        raise TaskError(f"cannot stop {', '.join(kept)}: each has ended, or its worker is older than 0.11.0")
+        raise TaskError(
+            f"cannot stop {', '.join(kept)}: each has ended, or its consumer is no worker of this release"
+        )
     if others := [id for id in ids if id not in changed]:
         option = "--discard" if args.retry is None else "--retry"
         raise TaskError(
@@ -207,11 +206,15 @@ def _change(jobs: Iterable[tuple[JobStore, JobRow]], ids: list[str], args: argpa
         )
 
 
-def _change_job(store: JobStore, name: str, args: argparse.Namespace) -> bool:
-    job = Job[object](store, name)
-    if args.retry is not None:
-        # The retry of an earlier job may have revived this one.
-        return job.retry() or job.status() in ("waiting", "running", "done")
-    if args.status != "failed":
-        return job.cancel(running=args.status == "running")
-    return steering.discard(store, name)
+def _change_jobs(store: JobStore, names: list[str], args: argparse.Namespace) -> list[bool]:
+    """Return for each job whether it is retried, canceled or discarded."""
+
+    def action(name: str) -> QueueAction:
+        if args.retry is not None:
+            return Retry(name)
+        return Discard([name]) if args.status == "failed" else Cancel(name, args.status == "running")
+
+    replies = store.change(*map(action, names))
+    # The retry of an earlier job may have revived this one.
+    revived = {notice.job for reply in replies for notice in reply.notices if notice.kind == "added"}
+    return [bool(reply.changed) or name in revived for name, reply in zip(names, replies, strict=True)]

@@ -10,12 +10,9 @@ from typing import Any
 from coterie._cli._shared import Parser, counted
 from coterie._cli.keys import escaped
 from coterie._cli.worker import add_module, open_stores
-from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.client.holders import Label
-from coterie._cluster.recipes.queues.backlog import task_of
-from coterie._cluster.recipes.queues.survey import QueueSurvey, TaskCounts, oldest_due_age
-from coterie.tasks._counts import describe_waiting, paused_tasks
-from coterie.tasks._states import is_running
+from coterie._cluster.recipes.queues.survey import TaskCounts, oldest_due_age
+from coterie.tasks._counts import describe_waiting
 from coterie.tasks._store import JobStore
 
 _HELP = """
@@ -53,24 +50,19 @@ def run_workers(args: argparse.Namespace) -> None:
 
 
 def _read_queue(store: JobStore) -> _Row:
-    context = context_of(store.client)
-    survey = QueueSurvey(context.core, store.keys, context.timeout)
+    survey = store.survey()
     counts = survey.count_tasks() or {}
-    items = survey.items_in_progress()
+    held = survey.held() or {}
     workers = []
     for id, label in survey.consumers:
-        jobs = [
-            {"id": store.public_id(item.name.decode()), "task": task_of(item.value), "try": item.tries}
-            for item in items[id]
-            if is_running(item)
-        ]
+        jobs = [{"id": store.public_id(job.id), "task": job.task, "try": job.tries} for job in held[id]]
         process = dict.fromkeys(Label._fields) if label is None else label._asdict()
         workers.append({"id": id, **process, "jobs": jobs})
     return {
         "queue": store.name,
         "oldest_due_seconds": oldest_due_age(counts),
         "tasks": {task: each._asdict() for task, each in counts.items()},
-        "paused": paused_tasks(store),
+        "paused": survey.paused_tasks(),
         "workers": workers,
     }
 

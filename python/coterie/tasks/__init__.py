@@ -1,15 +1,15 @@
 """Background tasks: `Tasks` registers functions, `Task.enqueue` returns a `Job`, and `coterie worker` runs it."""
 
-# `_store` has `JobStore`: the registered functions, and the keys of their jobs.
-# A program's process: `_batches` turns calls into `_new_jobs`, which `_enqueuing` stores. `_steering` cancels and retries
-# jobs, and `_records` reads what is known of them.
+# The rules of jobs are a state machine in Rust, `src/core/store/queue`. This package encodes calls, runs functions, and
+# sends that machine its commands.
+#
+# `_store` has `JobStore`: the registered functions, and the requests to their queue.
+# A program's process: `_batches` turns calls into commands, and `_records` presents what is known of jobs.
 # The worker's process: `_worker` has a thread for each process, which `_processes` starts and watches by a `_plans.StartupPlan`.
 # `_planning` makes that plan.
 # `_dispatching` takes the jobs for their slots. `_settling` begins each try and stores its end, of which `_events` tells
 # the log and `_metrics`. `_schedules` enqueues periodic jobs.
-# `_results` stores a success, and `_refusals` gives back a job that cannot start.
-# `_chores` reads the results that a job needs, or ends it unrun, and `_endings` has the transactions for such ends.
-# The store's scheduler decides which jobs may start, and `_counts` tells why the others wait.
+# `_obstacles` delays the jobs that cannot start here, and `_counts` tells why the others wait.
 # A job's process: `_child` is its main function, `_shared_child` fills several slots, and `_running` calls hooks and task.
 # `_current` is what the task sees of its try.
 # `_protocol` has the messages between the two.
@@ -26,9 +26,6 @@
 # - A *turn* is a rate limit's permission to start one try.
 # - A *line* is a name. The jobs that have the same line run one at a time, and in order.
 # - A *dependent* is a job that needs the result of another. A *child* is a job that another one has enqueued.
-# - A *forwarder* is a job whose function has returned another job. It ends as that one does.
-# - A *chore* is a job that a worker takes only to fail, cancel or end it, without calling its function.
-# - A job's *outcome* key keeps its result while others need it. To *pin* a job is to have that key written.
 # - A *slot* is a process's capacity for one job at a time.
 
 from typing import TYPE_CHECKING

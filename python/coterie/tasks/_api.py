@@ -6,11 +6,10 @@ import concurrent.futures.thread  # noqa: F401 - workers need it, and it cannot 
 import functools
 import inspect
 import itertools
-import operator
 from collections.abc import Callable, Iterable
 from datetime import timedelta, tzinfo
 from math import inf
-from typing import Any, ParamSpec, TypeVar, get_args, overload
+from typing import Any, ParamSpec, TypeVar, overload
 
 from coterie._base import deferred, simulated
 from coterie._base.awaitables import in_thread
@@ -22,7 +21,8 @@ from coterie._cluster.client.holds import checked_ttl
 from coterie._cluster.client.keys import prefix_of
 from coterie._cluster.connect.client_sync import Client
 from coterie._cluster.recipes.caches.budgets import DEFAULT_RESERVE
-from coterie._cluster.recipes.queues.backlog import checked_delay
+from coterie._cluster.recipes.queues.messages import JobStatus
+from coterie._cluster.recipes.queues.new_items import checked_delay, checked_priority
 from coterie._cluster.recipes.queues.queues_sync import WorkQueue
 from coterie._cluster.recipes.queues.survey import TaskCounts
 from coterie.exceptions import ConfigError
@@ -35,9 +35,8 @@ from coterie.tasks._cells import may_replace_task, note_task, with_hook
 from coterie.tasks._counts import count_tasks
 from coterie.tasks._jobs import Job
 from coterie.tasks._modules import HasStore
-from coterie.tasks._records import Failure, JobInfo, failures_of, list_jobs
+from coterie.tasks._records import STATUSES, Failure, JobInfo, failures_of, info_of, list_jobs
 from coterie.tasks._schedules import Cron, Scheduler
-from coterie.tasks._states import JobStatus
 from coterie.tasks._store import (
     DEFAULT_BUDGET,
     DEFAULT_RESULT_TTL,
@@ -239,7 +238,7 @@ class Tasks(HasStore):
         spec.tries = optional_count("tries", tries)
         if retry_delays is not None:
             spec.retry_delays = _checked_delays(retry_delays)
-        spec.priority = operator.index(priority)
+        spec.priority = checked_priority(priority)
         spec.max_lateness = optional_seconds("max_lateness", max_lateness) or inf
         spec.rate = _checked_rate(name, rate, per)
         spec.rate_name = None if rate_name is None else _checked_rate_name(self._store, spec, rate_name)
@@ -310,11 +309,12 @@ class Tasks(HasStore):
         ...     print([job.args for job in first + second])
         [[0], [1], [2], [3], [4]]
         """
-        if status not in (None, *(statuses := get_args(JobStatus)[:-1])):
-            raise refused("status", status, f"one of {', '.join(map(repr, statuses))}")
+        if status not in (None, *STATUSES):
+            raise refused("status", status, f"one of {', '.join(map(repr, STATUSES))}")
         name = task.name if isinstance(task, Task) else None if task is None else text("task", task)
-        infos = list_jobs(self._store, status, name, "" if after is None else text("after", after))
-        return [*itertools.islice(infos, optional_count("limit", limit))]
+        limit = optional_count("limit", limit)
+        jobs = list_jobs(self._store, status, name, "" if after is None else text("after", after), limit)
+        return [info_of(self._store, job) for job in itertools.islice(jobs, limit)]
 
     async def ajobs(
         self,

@@ -3,26 +3,27 @@
 from __future__ import annotations
 
 import contextlib
-import json
+import itertools
 import time
 from collections.abc import Iterator, Sequence
 from datetime import datetime
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from coterie._base.awaitables import in_thread
-from coterie._cluster.client.cores import STEPS_MAX
-from coterie._cluster.recipes.queues.backlog import REQUEST_MAX, At, with_rules
-from coterie._cluster.recipes.queues.workers import BATCH_MAX
+from coterie._cluster.recipes.queues.messages import Enqueue, NewJob, Parent
+from coterie._cluster.recipes.queues.new_items import BATCH_MAX, REQUEST_MAX, check_size, new_ids
 from coterie.exceptions import ConfigError, CoterieError, RequestError, TaskError, UnavailableError
 from coterie.tasks import _framework as framework
-from coterie.tasks._current import current_run
-from coterie.tasks._new_jobs import ARGUMENTS_MAX, NewJob
+from coterie.tasks._current import ARGUMENTS_MAX, Run, current_run
+from coterie.tasks._records import TIME_MAX
 from coterie.tasks._store import JobStore, TaskSpec
-from coterie.tasks._values import JobReference, call_in, is_in_queue
+from coterie.tasks._values import JobReference, is_in_queue, plain_call
 
-# Each job has two steps: its item and its ticket.
-_JOBS_MAX = STEPS_MAX // 2
 _BYTES_MAX = REQUEST_MAX // 2
+# The bytes that a job among the arguments adds to a request, and the least number of jobs that a request may have.
+_NEED_BYTES = 36
+_COUNT_MIN = 64
+_AS_IT_IS = contextlib.nullcontext()
 
 #: The positional and the keyword arguments of a call.
 Arguments = tuple[Sequence[object], dict[str, object]]
@@ -51,24 +52,25 @@ class Batches:
         self._task = task
         self._options = options
         self._parent = current_run()
-        # The keys in which a parent of another queue records the jobs. No transaction can span two stores.
-        self._foreign_records: dict[str, bytes] = {}
-        # The most jobs in a request. A child has two more steps than a job, and each argument has one.
-        self._count = _JOBS_MAX // 2
-        self._jobs = self._new_jobs(calls) if calls else []
+        self._tries = task.tries or store.tries
+        # The records in which a parent of another queue remembers the jobs. No write can span two stores.
+        self._foreign_records: dict[str, str] = {}
+        # The most jobs in a request.
+        self._count = BATCH_MAX
+        now = time.time()
+        self._command = self._new_command(now)
+        self._jobs = self._new_jobs(calls, now) if calls else []
         # The ids of the jobs that are stored, and the number of those that are being sent.
         self._ids: list[str] = []
         self._sending = 0
 
     def store(self) -> list[str]:
         """Store the jobs, and return their ids."""
-        for batch in self._split():
-            earlier = self._recall(batch) if self._foreign_records else {}
-            new = [job for job in batch if job.id not in earlier] if earlier else batch
-            ids = self._enqueue(new) if new else []
-            if self._foreign_records:
-                ids = self._remember(batch, earlier | dict(zip([job.id for job in new], ids, strict=True)))
-            self._note_stored(batch, ids)
+        with self._parent.enqueuing() if self._parent else _AS_IT_IS:
+            for batch in self._split():
+                self._note_stored(
+                    batch, self._enqueue_foreign(batch) if self._foreign_records else self._enqueue(batch)
+                )
         return self._ids
 
     async def store_in_loop(self) -> list[str]:
@@ -81,8 +83,9 @@ class Batches:
             return await in_thread(self.store)
         from coterie.tasks._loops import enqueue  # the client for event loops is slow to import
 
-        for batch in self._split():
-            self._note_stored(batch, await enqueue(self._store, batch))
+        with self._parent.enqueuing() if self._parent else _AS_IT_IS:
+            for batch in self._split():
+                self._note_stored(batch, await enqueue(self._store, Enqueue(batch, *self._command[1:])))
         return self._ids
 
     @contextlib.contextmanager
@@ -102,43 +105,59 @@ class Batches:
 
     # Building the jobs
 
-    def _new_jobs(self, calls: Sequence[Arguments]) -> list[NewJob]:
-        options, keys = self._options, self._store.keys
-        now = time.time()
-        depth = self._parent.depth + 1 if self._parent else 0
-        encoded = [self._task.encoded(args, kwargs, options.line, now, depth) for args, kwargs in calls]
-        rules = self._common_rules(now)
-        values = [self._with_rules(*each, rules) if rules or each[1] else each[0] for each in encoded]
-        group = b"" if options.key is None else keys.group(options.key)[len(keys.items) :]
-        priority = self._task.priority if options.priority is None else options.priority
-        delay = At(options.delay.timestamp()) if isinstance(options.delay, datetime) else options.delay
-        prefix = keys.item_prefixes[options.line is not None or bool(rules)]
-        items = keys.new_items(values, priority, delay, prefix + group)
-        if not (group or self._parent or any(needs for _, needs in encoded)):
-            self._count = _JOBS_MAX if self._store.waits_for_commit else BATCH_MAX
-            return [*map(NewJob, items)]
-        jobs = []
-        for item, (value, needs) in zip(items, encoded, strict=True):
-            job = NewJob(item._replace(key=keys.item_prefixes[1] + item.name) if needs else item)
-            record = self._record_for(job, value)
-            jobs.append(NewJob(job.item, self._unkept(needs), group.decode(), options.unique_for, record))
-        return jobs
-
-    def _common_rules(self, now: float) -> dict[str, Any]:
-        options = self._options
+    def _new_command(self, now: float) -> Enqueue:
+        """Return the command without its jobs."""
+        options, parent = self._options, self._parent
         if options.unique_for is not None and options.key is None:
             raise ConfigError(f"the task {self._task.name!r} has unique_for= without key=: add a key")
-        rules = {} if options.unique_for is None else {"unique_until": now + options.unique_for}
-        if (expires := options.expires) is not None:
-            rules["expires"] = expires.timestamp() if isinstance(expires, datetime) else now + expires
-        return rules
+        # Without a delay no time is stored, so that a worker whose clock is behind need not wait.
+        due = self._time_of("delay", options.delay, now) if options.delay else None
+        return Enqueue(
+            (),
+            self._task.priority if options.priority is None else options.priority,
+            due if due is not None and due > now else None,
+            expires=None if options.expires is None else self._time_of("expires", options.expires, now),
+            allows_failures=options.allow_failures,
+            unique_for=options.unique_for,
+            parent=parent
+            and Parent(parent.depth, parent.name if parent.store is self._store else "", self._tries > 1),
+        )
 
-    def _with_rules(self, value: bytes, needs: Sequence[JobReference], rules: dict[str, Any]) -> bytes:
-        if not needs:
-            return with_rules(value, rules)
+    def _time_of(self, option: str, value: float | datetime, now: float) -> float:
+        if isinstance(value, datetime):
+            return value.timestamp()
+        if now + value > TIME_MAX:
+            raise ConfigError(
+                f"the task {self._task.name!r} has {option}={value:g}, which ends after the year 9999: "
+                "give the seconds from now on, or a datetime"
+            )
+        return now + value
+
+    def _new_jobs(self, calls: Sequence[Arguments], now: float) -> list[NewJob]:
+        depth = self._parent.depth + 1 if self._parent else 0
+        encoded = [self._task.encoded(args, kwargs, self._options.line, now, depth) for args, kwargs in calls]
+        ids = new_ids(len(calls), self._options.key)
+        if self._parent is None and not any([needs for _, needs in encoded]):  # noqa: C419 - a list is faster
+            check_size(self._store.prefix, max([len(call) for call, _ in encoded]))
+            return [
+                tuple.__new__(NewJob, (id, call, (), False, ""))
+                for id, (call, _) in zip(ids, encoded, strict=True)
+            ]
+        # All jobs are checked before the parent counts the first call.
+        needs = [self._ids_of(jobs) for _, jobs in encoded]
+        sizes = (len(call) + _NEED_BYTES * len(own) for (call, _), own in zip(encoded, needs, strict=True))
+        check_size(self._store.prefix, max(sizes))
+        kept = self._parent.kept if self._parent and self._parent.store is self._store else set()
+        return [
+            NewJob(id, call, own, kept.issuperset(own), self._record_for(id, call))
+            for id, (call, _), own in zip(ids, encoded, needs, strict=True)
+        ]
+
+    def _ids_of(self, needs: Sequence[JobReference]) -> list[str]:
+        """Return the ids of the jobs among the arguments of a call."""
         name = self._task.name
         ids = [*dict.fromkeys(job.id for job in needs)]
-        if self._options.key is not None:
+        if ids and self._options.key is not None:
             raise ConfigError(
                 f"the task {name!r} has both key= and a job among its arguments: leave out the key"
             )
@@ -151,23 +170,16 @@ class Batches:
             raise ConfigError(
                 f"{other!r} cannot be an argument of a job of {self._store!r}: register both tasks with one Tasks object"
             )
-        allowance = {"allow_failures": True} if self._options.allow_failures else {}
-        return with_rules(value, {**rules, **allowance, "needs": ids})
+        return ids
 
-    def _unkept(self, needs: Sequence[JobReference]) -> frozenset[str]:
-        """Return the jobs whose results do not stay anyway."""
-        kept = self._parent.kept if self._parent and self._parent.store is self._store else ()
-        return frozenset(job.id for job in needs if job.id not in kept)
-
-    def _record_for(self, job: NewJob, value: bytes) -> bytes:
-        if self._parent is None:
-            return b""
-        record = self._parent.record_for(
-            [self._store.name, self._options.key, json.loads(call_in(value) + b"}")]
-        )
+    def _record_for(self, id: str, call: bytes) -> str:
+        # A job with a key follows the rule of its key alone, unless it must never start twice.
+        if self._parent is None or (self._options.key is not None and self._tries > 1):
+            return ""
+        record = self._parent.record_for([self._store.name, self._options.key, plain_call(call)])
         if record and self._parent.store is not self._store:
-            self._foreign_records[job.id] = record
-            return b""
+            self._foreign_records[id] = record
+            return ""
         return record
 
     # Storing them
@@ -176,46 +188,49 @@ class Batches:
         """Yield each batch when the previous one is stored."""
         while (start := len(self._ids)) < len(self._jobs):
             batch = self._jobs[start : start + self._count]
-            if self._count < _JOBS_MAX and any(job.arguments for job in batch):
-                del batch[STEPS_MAX // 5 :]
-            while len(batch) > 1 and sum([len(job.item.value) for job in batch]) > _BYTES_MAX:
+            while (
+                len(batch) > 1
+                and sum([len(call) + 2 * _NEED_BYTES * len(needs) for _, call, needs, _, _ in batch])
+                > _BYTES_MAX
+            ):
                 del batch[len(batch) // 2 :]
             self._sending = len(batch)
             yield batch
 
     def _enqueue(self, jobs: list[NewJob]) -> list[str]:
+        """Store the first of some jobs, and return their ids."""
+        command = Enqueue(jobs, *self._command[1:])
         if not (self._store.waits_for_commit and (holds := transaction_holds())):
-            return self._store.enqueue(jobs)
-        ids: list[str] = holds.enqueue(self._store, jobs, self._forget)
+            return self._store.enqueue(command)
+        ids: list[str] = holds.enqueue(self._store, command, self._forget)
         return ids
+
+    def _enqueue_foreign(self, batch: list[NewJob]) -> list[str]:
+        """Do as `_enqueue` does, but leave out the jobs that an earlier try of the parent has enqueued."""
+        parent = cast("Run", self._parent)
+        records = {job.id: self._foreign_records[job.id] for job in batch if job.id in self._foreign_records}
+        earlier = dict(zip(records, parent.recall(self._store, [*records.values()]), strict=True))
+        new = [job for job in batch if earlier.get(job.id) is None]
+        added = dict(zip([job.id for job in new], self._enqueue(new) if new else [], strict=False))
+        if children := [(records[id], child) for id, child in added.items() if id in records]:
+            parent.remember(children, self._tries)
+        return [*itertools.takewhile(bool, (earlier.get(job.id) or added.get(job.id, "") for job in batch))]
 
     def _forget(self, job: NewJob) -> None:
         """Let the parent's next try enqueue a job again, because a rollback has canceled it."""
         if self._parent is not None and (record := job.record or self._foreign_records.get(job.id)):
             self._parent.forget(record)
 
-    def _recall(self, batch: list[NewJob]) -> dict[str, str]:
-        """Return the jobs that an earlier try has enqueued in place of some of these."""
-        records = {job.id: self._foreign_records[job.id] for job in batch if job.id in self._foreign_records}
-        earlier = self._parent.recall([*records.values()]) if self._parent else []
-        return {id: other for id, other in zip(records, earlier, strict=True) if other is not None}
-
-    def _remember(self, batch: list[NewJob], ids: dict[str, str]) -> list[str]:
-        records = [(self._foreign_records.get(job.id), ids[job.id].encode()) for job in batch]
-        if self._parent is not None:
-            self._parent.store.write([("put", key, id) for key, id in records if key])
-        return [ids[job.id] for job in batch]
-
     def _note_stored(self, batch: list[NewJob], ids: list[str]) -> None:
         self._ids += ids
-        if len(ids) < len(batch):  # this store takes only transactions
-            self._count = len(ids)
+        if len(ids) < len(batch):  # this store takes only small transactions
+            self._count = max(2 * len(ids), _COUNT_MIN)
         if self._parent is not None:
-            records = [job.record or self._foreign_records.get(job.id, b"") for job in batch]
-            self._parent.children.update(zip(ids, records, strict=True))
+            stored = [*zip(batch, ids, strict=False)]
+            self._parent.children.update((id, self._foreign_records.get(job.id, "")) for job, id in stored)
             # A job that has absorbed this one may have ended already, and a rollback deletes the record.
             if self._options.key is None and not self._store.waits_for_commit:
-                self._parent.kept.update(id for job, id in zip(batch, ids, strict=True) if job.record)
+                self._parent.kept.update(id for job, id in stored if job.record)
 
 
 def transaction_holds() -> Any:

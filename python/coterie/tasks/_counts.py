@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import logging
-from math import inf
 from typing import cast
-from urllib.parse import unquote
 
-from coterie._cluster.client.contexts_sync import context_of
-from coterie._cluster.recipes.queues.survey import QueueSurvey, TaskCounts
+from coterie._cluster.recipes.queues.survey import TaskCounts
 from coterie.exceptions import CoterieError
-from coterie.tasks._events import escape_line
 from coterie.tasks._store import JobStore
+from coterie.tasks._texts import escape_line
 
 _log = logging.getLogger("coterie.tasks")
 _REASONS = {
@@ -29,15 +26,7 @@ _REASONS = {
 
 def count_tasks(store: JobStore) -> dict[str, TaskCounts]:
     """Return the counts of each task that has waiting, running or failed jobs."""
-    context = context_of(store.client)
-    counts = QueueSurvey(context.core, store.keys, context.timeout).count_tasks(inf)
-    return cast("dict[str, TaskCounts]", counts)
-
-
-def paused_tasks(store: JobStore) -> list[str]:
-    """Return the names of the paused tasks, sorted."""
-    entries = store.client.kv.range(store.keys.pauses, keys_only=True)
-    return sorted(unquote(entry.key.rpartition(b"/")[2]) for entry in entries)
+    return cast("dict[str, TaskCounts]", store.survey().count_tasks())
 
 
 def describe_waiting(task: str, counts: TaskCounts) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+import contextlib
 import contextvars
 import functools
 import hashlib
@@ -10,18 +11,24 @@ import json
 import logging
 import os
 import threading
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from coterie._base.awaitables import in_thread
 from coterie._base.exports import public
 from coterie._cluster.client.cores import OUTAGES
+from coterie._cluster.recipes.queues.messages import ParentEnded, ReadChildren, RecordChildren, Report
+from coterie._cluster.recipes.queues.producers_sync import error_of
 from coterie.exceptions import QuotaError
-from coterie.tasks._new_jobs import ARGUMENTS_MAX
 from coterie.tasks._store import JobStore
-from coterie.tasks._values import depth_in, encode_result
+from coterie.tasks._values import encode_result
 
 _log = logging.getLogger("coterie.tasks")
+#: The most jobs that one job may have among its arguments, and the most children of one try that a retry recognizes.
+ARGUMENTS_MAX = 10_000
 _PROGRESS_MAX = 64_000
+_LACKS_ROOM = "_child_lacks_room"
+_CAUSES_MAX = 8
 # The tries that run in this process, by the identities of their `RunningJob` objects.
 _runs: dict[int, Run] = {}
 _counting = threading.Lock()
@@ -74,9 +81,9 @@ class RunningJob(NamedTuple):
             raise ValueError(f"the progress has {len(progress):,} bytes, and the limit is 64 kB")
         if (run := _runs.get(id(self))) is None:
             return
-        run.progress = progress
         try:
-            run.store.write([("put", run.store.keys.note(run.name, "progress"), progress)])
+            if not run.store.change(Report(run.name, progress))[0].changed:
+                _log.warning("the progress of %s is not stored: the store is nearly full", self.id)
         except (QuotaError, *OUTAGES) as error:
             _log.warning("the progress of %s is not stored: %s", self.id, error)
 
@@ -88,78 +95,95 @@ class RunningJob(NamedTuple):
 class Run:
     """A try in this process, from its first hook to its last."""
 
-    #: The last value of `RunningJob.report`, encoded.
-    progress = b""
     #: An error that fails the job, even if the task catches it.
     violation: Exception | None = None
     # How often the try has enqueued each call.
     _calls: collections.Counter[str] | None = None
 
-    def __init__(
-        self, store: JobStore, name: str, job: RunningJob, value: bytes, *, is_drained: bool
-    ) -> None:
+    def __init__(self, store: JobStore, name: str, job: RunningJob, depth: int, *, is_drained: bool) -> None:
         self.store = store
-        #: The last part of the key of the job's item.
+        #: The id by which the store knows the job.
         self.name = name
         self.job = job
         self.is_drained = is_drained
-        self._value = value
+        #: How many ancestors the job has.
+        self.depth = depth
         self.process = os.getpid()
-        #: The ids of the jobs that the try has enqueued, each with the key that records it, if any.
-        self.children: dict[str, bytes] = {}
+        #: The ids of the jobs that the try has enqueued, each with the name of its record if `remember` wrote one.
+        self.children: dict[str, str] = {}
         #: Those whose results stay for it.
         self.kept: set[str] = set()
         self._recorded = 0
         _runs[id(job)] = self
 
-    @property
-    def has_records(self) -> bool:
-        """Whether the try has recorded children."""
-        return self._recorded > 0
-
-    @property
-    def depth(self) -> int:
-        """How many ancestors the job has."""
-        return depth_in(self._value)
-
     def end(self) -> None:
         """Note that the try has ended. A thread or an asyncio task that it has left no longer counts as part of it."""
         del _runs[id(self.job)]
 
-    def record_for(self, call: object) -> bytes:
-        """Return the key that names the job of a call, which is the same in each try; nothing after too many calls.
+    def record_for(self, call: object) -> str:
+        """Return the name of the record of a call's job, which is the same in each try; nothing after too many calls.
 
         `call` has only the types of JSON.
         """
         digest = hashlib.sha256(json.dumps(call, sort_keys=True).encode()).hexdigest()[:32]
         with _counting:
             if self._recorded >= ARGUMENTS_MAX + 1:  # the parts of the largest join, and the join
-                return b""
+                return ""
             self._recorded += 1
             self._calls = self._calls or collections.Counter()
             self._calls[digest] += 1
-            return self.store.keys.child(self.name, f"{digest}.{self._calls[digest]}")
+            return f"{digest}.{self._calls[digest]}"
 
-    def recall(self, records: list[bytes]) -> list[str | None]:
-        """Return the jobs of other queues that an earlier try has recorded. Raise `TaskError` if it is too late for any."""
-        values = self.store.read_values(records)
-        if None in values:
-            self.store.check_parent(self.name)
-        return [None if value is None else value.decode() for value in values]
+    def recall(self, store: JobStore, records: Sequence[str]) -> list[str | None]:
+        """Return the jobs of a store that an earlier try has remembered. Raise `TaskError` if it is too late for any."""
+        if (children := self.store.ask(ReadChildren(self.name, records))) is None:
+            raise error_of(ParentEnded(), 0)
+        known = [child for child in children if child is not None]
+        # A job whose result has expired is unknown.
+        repeated = {
+            child.id
+            for child, state in zip(known, store.read_states([child.id for child in known]), strict=True)
+            if state.status == "canceled"
+            or (child.is_forgotten_when_done and state.status in ("done", "unknown"))
+        }
+        return [None if child is None or child.id in repeated else child.id for child in children]
+
+    def remember(self, children: Sequence[tuple[str, str]], tries: int) -> None:
+        """Record children with so many tries, which their own command cannot record. Each has its record and its id."""
+        self.store.change(RecordChildren(self.name, children, tries > 1))
 
     def note_canceled(self, child: str) -> None:
-        """Let a later try enqueue a child again that this one has canceled."""
+        """Delete the record of a remembered child, whose status may be unknown by the time of a later try."""
         if record := self.children.get(child):
-            self.kept.discard(child)
-            self.store.write([("delete", record, False)])
+            self.remember([(record, "")], 0)
 
-    def forget(self, record: bytes) -> None:
+    def forget(self, record: str) -> None:
         """Undo the latest `record_for` of a call, because a rollback has canceled its job. A later try enqueues it again."""
-        self.store.write([("delete", record, False)])
+        self.remember([(record, "")], 0)
         with _counting:
             self._recorded -= 1
             if self._calls is not None:
-                self._calls[record.decode().split(".")[-2]] -= 1
+                self._calls[record.partition(".")[0]] -= 1
+
+    @contextlib.contextmanager
+    def enqueuing(self) -> Iterator[None]:
+        """Mark the error of a child that finds no room. If it ends the try, the job runs again without losing one."""
+        try:
+            yield
+        except QuotaError as error:
+            vars(error)[_LACKS_ROOM] = self.job.tries > 1
+            raise
+
+
+def lacks_room(error: BaseException | None) -> bool:
+    """Return whether an exception was marked by `Run.enqueuing`, or follows from one that was."""
+    for _ in range(_CAUSES_MAX):
+        if error is None or vars(error).get(_LACKS_ROOM):
+            return error is not None
+        if isinstance(error, BaseExceptionGroup):
+            return all(map(lacks_room, error.exceptions))
+        error = error.__cause__
+    return False
 
 
 current = contextvars.ContextVar[Run | None]("coterie.tasks.current_job", default=None)

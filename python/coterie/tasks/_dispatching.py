@@ -13,14 +13,14 @@ from dataclasses import dataclass
 from queue import Empty, SimpleQueue
 from typing import Any
 
-from coterie._cluster.recipes.queues.items import return_later, stored_item_of
+from coterie._cluster.recipes.queues.items import return_later
+from coterie._cluster.recipes.queues.messages import EndResult, TryEnd
 from coterie._cluster.recipes.queues.queues_sync import WorkItem
-from coterie._cluster.recipes.queues.workers import Result
 from coterie.exceptions import WorkerDiedError
 from coterie.tasks._processes import JobProcess, Loss
 from coterie.tasks._running import Outcome, outcome_of
-from coterie.tasks._settling import Ending, Settler, Try
-from coterie.tasks._states import is_running
+from coterie.tasks._settling import Ending, Settler
+from coterie.tasks._tries import Try
 
 _log = logging.getLogger("coterie.tasks")
 # Returns a job to the queue at once, without using up a try.
@@ -116,29 +116,23 @@ class Dispatcher:
             with self._changed:
                 self._changed.wait_for(lambda: self._held < held, timeout=1)
 
-    def _finish_and_fill_slots(self, results: Sequence[Result]) -> Sequence[bool]:
-        with self._reserving(takes=self._taker.takes_when_finishing) as (free, items):
-            removed, taken = self._taker.exchange(results, free)
+    def _end_and_fill_slots(self, ends: Sequence[TryEnd]) -> Sequence[EndResult]:
+        with self._reserving() as (free, items):
+            results, taken = self._taker.exchange(ends, free)
             items.extend(taken)
-        return removed
+        return results
 
     @contextlib.contextmanager
-    def _reserving(self, *, takes: bool = True) -> Iterator[tuple[int, list[WorkItem]]]:
+    def _reserving(self) -> Iterator[tuple[int, list[WorkItem]]]:
         """Reserve the free slots, and provide their number and a list. Then start the jobs in that list."""
         with self._changed:
-            free = self._count_free() if takes and not self._worker.stopping.is_set() else 0
+            free = 0 if self._worker.stopping.is_set() else self._count_free()
             self._reserved += free
         items: list[WorkItem] = []
         try:
             yield free, items
         finally:
-            # Chores take requests, for which no job should wait.
-            chores = [item for item in items if not is_running(stored_item_of(item))]
-            try:
-                self._begin([item for item in items if item not in chores] if chores else items, free)
-            finally:
-                if chores:
-                    self._begin(chores, 0)
+            self._begin(items, free)
 
     def _begin(self, items: list[WorkItem], reserved: int) -> None:
         tries = []
@@ -180,7 +174,7 @@ class Dispatcher:
     def _must_run_alone(self, current: Try) -> bool:
         attempt = current.attempt
         is_suspect = attempt.job in self._run_alone
-        return is_suspect and (attempt.number > 1 or self._settler.needs_turn(attempt.value))
+        return is_suspect and (attempt.number > 1 or self._settler.needs_turn(attempt.task))
 
     def _distribute(self, tries: list[Try]) -> tuple[dict[JobProcess, list[Try]], list[Try]]:
         """Give each try a slot in the process with the most room. Also return the tries that get none."""
@@ -237,7 +231,7 @@ class Dispatcher:
         if process.slots > 1:
             self._writes.put((tries, []))
         else:  # here, because `_on_end` may store the end before the other thread gets to the start
-            self._worker.guard(functools.partial(self._settler.results.store_starts, tries))
+            self._worker.guard(functools.partial(self._settler.store_starts, tries))
 
     def _on_end(self, process: JobProcess, endings: list[Ending]) -> None:
         if process.slots > 1:
@@ -276,7 +270,7 @@ class Dispatcher:
                 is_requeued = loss.is_explained and current.attempt.job not in self._requeued
                 if is_requeued:
                     self._requeued.append(current.attempt.job)
-                elif is_requeued := self._settler.needs_turn(current.attempt.value):
+                elif is_requeued := self._settler.needs_turn(current.attempt.task):
                     self._run_alone.append(current.attempt.job)  # when the queue has given it a new turn
             if is_requeued:
                 self._end_later(None, [(current, _REQUEUED)])
@@ -300,8 +294,6 @@ class Dispatcher:
         """Free the slots of some tries, and store their ends in the background."""
         with self._changed:
             self._free_slots(process, len(endings))
-            if not self._taker.takes_when_finishing:
-                self._changed.notify()
         self._writes.put(([], endings))
 
     def _free_slots(self, process: JobProcess | None, count: int) -> None:
@@ -320,8 +312,8 @@ class Dispatcher:
                 endings += more[1]
             ended = {current for current, _ in endings}
             if running := [current for current in running if current not in ended]:
-                self._worker.guard(functools.partial(self._settler.results.store_starts, running))
-            self._worker.guard(functools.partial(self._settler.end, endings, self._finish_and_fill_slots))
+                self._worker.guard(functools.partial(self._settler.store_starts, running))
+            self._worker.guard(functools.partial(self._settler.end, endings, self._end_and_fill_slots))
             with self._changed:
                 self._held -= len(endings)
                 if self._used < self._slots:  # otherwise, `run` could not go on

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import json
 import logging
@@ -36,13 +37,16 @@ from django.utils.module_loading import import_string
 from coterie._cluster.client.arguments import checked_flag
 from coterie._cluster.connect.client_sync import Client
 from coterie._cluster.connect.following import has_shared_client, shared_client
-from coterie._cluster.recipes.queues.backlog import Retries, checked_delay, described
+from coterie._cluster.recipes.queues.items import Retries
+from coterie._cluster.recipes.queues.messages import Enqueue, JobDetails, NewJob, Parent, Release
+from coterie._cluster.recipes.queues.new_items import check_size, checked_delay, new_ids
+from coterie._cluster.recipes.queues.reasons import described, in_words
 from coterie.exceptions import ConfigError
 from coterie.tasks import _django_holds as holds, _framework as framework
 from coterie.tasks._api import new_store, optional_count, optional_seconds
 from coterie.tasks._current import current_run
+from coterie.tasks._records import last_try_of
 from coterie.tasks._running import encoded_result, is_final, outcome_of, postponement
-from coterie.tasks._states import JobState
 from coterie.tasks._store import (
     DEFAULT_BUDGET,
     Attempt,
@@ -128,27 +132,33 @@ class DjangoBackend(BaseTaskBackend):  # type: ignore[misc]
             "run_after": task.run_after and task.run_after.isoformat(),
             "enqueued": time.time(),
         }
-        _spec_of(task).encoded(
-            [None] * task.takes_context + job["args"], job["kwargs"]
-        )  # checks the arguments
-        delay = max(task.run_after.timestamp() - time.time(), 0.0) if task.run_after else 0.0
+        spec = _spec_of(task)
+        spec.encoded([None] * task.takes_context + job["args"], job["kwargs"])  # checks the arguments
+        due = (
+            task.run_after.timestamp()
+            if task.run_after and task.run_after.timestamp() > time.time()
+            else None
+        )
         store = self.store(task.queue_name)
-        item = store.keys.new_item(to_json(job), -job["priority"], delay, b"")
+        new = NewJob(*new_ids(1), to_json(job))
+        check_size(store.prefix, len(new.call))
         parent = current_run()
         call = [store.name, job["task"], job["args"], job["kwargs"]]
-        record = parent.record_for(json.loads(to_json(call))) if parent else b""
-        [earlier] = parent.recall([record]) if parent and record else [None]
-        result = store.result(task, earlier or item.name.decode(), job, TaskResultStatus.READY, [])
+        record = parent.record_for(json.loads(to_json(call))) if parent else ""
+        [earlier] = parent.recall(store, [record]) if parent and record else [None]
+        result = store.result(task, earlier or new.id, job, TaskResultStatus.READY, [])
         if earlier is not None:
             # That try may have died in its transaction, and left the job held.
-            same = item._replace(key=store.keys.items + earlier.encode())
-            holds.after_commit(functools.partial(store.rewrite_new, same))
+            holds.after_commit(functools.partial(store.change, Release([earlier], due)))
             return result
+        lineage = parent and Parent(parent.depth, parent.name if parent.store is store else "")
 
         def add() -> None:
-            holds.add(store, item, lambda _: parent.forget(record) if parent and record else None)
+            command = Enqueue([new], -job["priority"], due, parent=lineage)
+            with parent.enqueuing() if parent else contextlib.nullcontext():
+                holds.enqueue(store, command, lambda _: parent.forget(record) if parent and record else None)
             if parent and record:
-                parent.store.write([("put", record, item.name)])
+                parent.remember([(record, new.id)], spec.tries or store.tries)
             task_enqueued.send(type(self), task_result=result)
 
         if store.enqueues_on_commit:
@@ -311,32 +321,36 @@ class _QueueStore(JobStore):
     def stored_result(self, name: str) -> TaskResult:
         """Return the state of a job as the cluster has it."""
         state = self.read(name)
-        history = json.loads(self.client.kv.get(self.key("history", name)) or "{}")
-        job = decoded(state.item.value) if state.item else history.get("job")
-        if state.status not in _STATUSES or job is None or state.dropped:
-            raise TaskResultDoesNotExist(f"{self.public_id(name)} {state.dropped}".rstrip())
+        [details] = self.read_details([name])
+        if details.status != state.status:
+            return self.stored_result(name)  # it has changed in between
+        history = json.loads(details.history or "{}")
+        job = decoded(details.call) if details.revision else history.get("job")
+        dropped = in_words(state.reason) if state.status == "done" else ""
+        if state.status not in _STATUSES or job is None or dropped:
+            raise TaskResultDoesNotExist(f"{self.public_id(name)} {dropped}".rstrip())
         try:
             task = self._task(job)
         except UnknownTaskError as error:
             raise TaskResultDoesNotExist(str(error)) from error
-        tries = self._tries(name, state, history.get("tries", []))
+        tries = self._tries(details, history.get("tries", []))
         result = self.result(task, name, job, _STATUSES[state.status], tries)
         if state.result:
             _set(result, _return_value=json.loads(state.result))
         return result
 
-    def _tries(self, name: str, state: JobState, tries: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    def _tries(self, job: JobDetails, tries: list[dict[str, Any]]) -> list[dict[str, Any]]:
         """Complete the history of a job, which may have expired or be ahead of its state."""
-        if state.item is None:
+        if job.status == "done":
             return tries
-        if state.status != "failed":
-            return [*tries, *[{}] * state.item.tries][: state.item.tries]
+        if job.status != "failed":
+            return [*tries, *[{}] * job.tries][: job.tries]
         # A failure stays longer than its history, and a worker that has died left no record of the error.
-        last = json.loads(self.client.kv.get(self.key("trace", name)) or "{}")
+        last = last_try_of(job)
         if not last.get("error"):
-            lost = {"error": "coterie.exceptions.WorkerDiedError", "trace": state.item.consumer}
+            lost = {"error": "coterie.exceptions.WorkerDiedError", "trace": in_words(job.error)}
             return [*tries[:-1], last | (tries or [{}])[-1] | lost]
-        return [*tries[:-1], last]
+        return [*tries[:-1], {"trace": in_words(job.error)} | last]
 
     def result(
         self,

@@ -1,6 +1,6 @@
 """Ties a job to the Django transactions in which it was enqueued: it waits for their commit, and a rollback cancels it.
 
-A held job is an ordinary delayed job. The enqueuing thread releases it by ending that delay. Django tells nobody of a
+A held job is a delayed job with a mark. The enqueuing thread releases it by ending that delay. Django tells nobody of a
 rollback, but it drops the callbacks of `on_commit`. So each job has such a callback, and a weak reference to it.
 """
 
@@ -20,11 +20,11 @@ from django.core.signals import request_finished
 from django.db import connections
 
 from coterie._base import simulated
-from coterie._cluster.recipes.queues.backlog import StoredItem, rules_of, task_of
-from coterie.exceptions import CoterieError, TaskError
-from coterie.tasks._events import escape_line
-from coterie.tasks._new_jobs import NewJob
+from coterie._cluster.recipes.queues.messages import Enqueue, NewJob, Release
+from coterie.exceptions import CoterieError
 from coterie.tasks._store import JobStore
+from coterie.tasks._texts import escape_line
+from coterie.tasks._values import decoded
 
 _log = logging.getLogger("coterie.tasks")
 
@@ -52,7 +52,7 @@ class _Held:
                 self.on_cancel(job)
                 _log.warning(
                     "%s %s is canceled, because its transaction was rolled back",
-                    escape_line(task_of(job.item.value)),
+                    escape_line(decoded(job.call)["task"]),
                     self.store.public_id(name),
                 )
             del self.jobs[name]
@@ -129,57 +129,32 @@ class _EarlierSavepoints:
         return number.isdecimal() and int(number) <= self._last <= self._database.savepoint_state
 
 
-def add(store: JobStore, item: StoredItem, on_cancel: Callable[[NewJob], None]) -> None:
-    """Store a job of `django.tasks`. Inside transactions, it is due when they are committed, or after `hold_timeout`."""
-    databases = _committing_databases() if store.hold_timeout else []
-    until = time.time() + store.hold_timeout
-    is_held = bool(databases) and item.due < until
-    store.enqueue([job := NewJob(item._replace(due=until) if is_held else item)])
-    release = functools.partial(store.rewrite_new, item) if is_held else lambda: None
-    _tie(databases, _Held(store, {job.id: job}, release, on_cancel))
+def enqueue(store: JobStore, command: Enqueue, on_cancel: Callable[[NewJob], None]) -> list[str]:
+    """Do as `JobStore.enqueue` does. Inside transactions, jobs are due when those are committed, or after `hold_timeout`.
 
-
-def enqueue(store: JobStore, jobs: list[NewJob], on_cancel: Callable[[NewJob], None]) -> list[str]:
-    """Do as `add` does for the jobs of a `Tasks` object, and return their ids. Keys count only from the commit on."""
-    if not (databases := _committing_databases()):
-        return store.enqueue(jobs)
+    Keys count only from the commit on.
+    """
+    if not (store.hold_timeout and (databases := _committing_databases())):
+        return store.enqueue(command)
     _thread.holds.cancel_rolled_back()  # first, or the parent's record could name a job that is about to be canceled
     until = time.time() + store.hold_timeout
-    marked = [job.with_rules(store.keys, held=True)._replace(group="", unique_for=None) for job in jobs]
-    ids = store.enqueue(
-        [job._replace(item=job.item._replace(due=max(job.item.due, until))) for job in marked]
-    )
+    ids = store.enqueue(command._replace(due=max(command.due or 0, until), is_held=True))
+    jobs = dict(zip(ids, command.jobs, strict=False))
     # An earlier try of the parent may have enqueued some. If it died in its transaction, this one takes them over.
-    ended = _no_longer_held(store, [id for id, job in zip(ids, jobs, strict=True) if id != job.id])
-    held = {id: job for id, job in zip(ids, jobs, strict=True) if id not in ended}
-    _tie(databases, _Held(store, held, functools.partial(_release, store, held), on_cancel))
+    earlier = [id for id, job in jobs.items() if id != job.id]
+    for id, details in zip(earlier, store.read_details(earlier), strict=True):
+        if not details.is_held:
+            del jobs[id]
+    _tie(databases, _Held(store, jobs, functools.partial(_release, store, jobs, command), on_cancel))
     return ids
 
 
-def _no_longer_held(store: JobStore, names: list[str]) -> set[str]:
-    records = store.read_values([_key_of(store, name) for name in names]) if names else []
-    values = [(record or b"").partition(b"\n")[2] for record in records]
-    return {name for name, value in zip(names, values, strict=True) if "held" not in rules_of(value)}
-
-
-def _key_of(store: JobStore, name: str) -> bytes:
-    return store.keys.item_prefixes[1] + name.encode()
-
-
-def _release(store: JobStore, jobs: dict[str, NewJob]) -> None:
-    """Enqueue held jobs in their own places. Remove from `jobs` those that others absorb."""
-    free = []
-    for name, job in jobs.items():
-        item = job.with_rules(store.keys, writes=2).item._replace(key=_key_of(store, name))
-        free.append(job._replace(item=item, record=b"", replaces=item.key))
-    try:
-        ids = store.enqueue(free)
-    except TaskError:
-        # An argument was absorbed by a job whose result is gone. A worker fails the jobs that need it.
-        ids = store.enqueue([job._replace(arguments=frozenset()) for job in free])
-    for job, id in zip(free, ids, strict=True):
-        if id != job.id:  # its id now stands for a job that no rollback of ours may cancel
-            del jobs[job.id]
+def _release(store: JobStore, jobs: dict[str, NewJob], command: Enqueue) -> None:
+    """Give held jobs the times that they would have without a hold. Remove from `jobs` those that others absorb."""
+    ids = [*jobs]
+    [reply] = store.change(Release(ids, command.due, command.unique_for))
+    for position, _ in reply.duplicates:
+        del jobs[ids[position]]  # its id now stands for a job that no rollback of ours may cancel
 
 
 def _tie(databases: list[Any], held: _Held) -> None:
@@ -214,7 +189,7 @@ def release_all() -> None:
         release(job)
 
 
-def after_commit(action: Callable[[], None]) -> None:
+def after_commit(action: Callable[[], object]) -> None:
     """Call a function when all transactions of this thread have been committed, and never after a rollback."""
     for database in _databases_in_blocks():
         action = functools.partial(database.on_commit, action)

@@ -11,21 +11,21 @@ import inspect
 import threading
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from math import inf
 from typing import Any
 
 from coterie._base import simulated
 from coterie._base.system import signals
-from coterie._cluster.recipes.queues.backlog import StoredItem, rules_of, task_of
 from coterie._cluster.recipes.queues.enqueue_listeners import enqueue_listeners
+from coterie._cluster.recipes.queues.messages import JobDetails, MakeDue
 from coterie._cluster.recipes.queues.queues_sync import WorkQueue
 from coterie.exceptions import CoterieError, TaskError
 from coterie.tasks import _framework as framework
-from coterie.tasks._counts import log_jobs_left, paused_tasks
+from coterie.tasks._counts import log_jobs_left
 from coterie.tasks._drained_jobs import REREAD_MAX, AllJobs, jobs_to_drain
 from coterie.tasks._running import Outcome, Scope, exceeded, postponement, run, within_limit
-from coterie.tasks._settling import Settler, Try
+from coterie.tasks._settling import Settler
 from coterie.tasks._store import JobCall, JobStore
+from coterie.tasks._tries import Try
 
 # A drain counts as endless after this many tries that enqueue a job or postpone their own, apart from those of the jobs
 # that it began with. That is twice as many as a job may have arguments.
@@ -46,7 +46,7 @@ class Drain:
         # The jobs that cannot start in this process.
         self._stuck: set[str] = set()
         self._tries_left = _TRIES_MAX
-        self._delayed: list[tuple[StoredItem, JobStore]] = []
+        self._delayed: list[tuple[JobDetails, JobStore]] = []
 
     def run(self) -> None:
         """Run the jobs, and the plain functions among them in this thread."""
@@ -90,8 +90,6 @@ class Drain:
 
     def _run_from(self, sources: Sequence[AllJobs], new_scope: Callable[[], LocalScope]) -> None:
         settlers = {it.store: Settler(it.store, it.queue, self._stopped, skips_delays=True) for it in sources}
-        for settler in settlers.values():
-            settler.on_blocked = self._stuck.add
         self._tries_left += sum(source.count() * source.store.tries for source in sources)
         with new_scope() as scope:
             for store in self._stores:
@@ -122,24 +120,21 @@ class Drain:
     def _end_next_delay(self, sources: Sequence[AllJobs]) -> bool:
         """Make the job with the earliest time due, and return whether there was one."""
         if len(self._delayed) < REREAD_MAX:
-            paused = {source: paused_tasks(source.store) for source in sources}
+            paused = {source: source.store.survey().paused_tasks() for source in sources}
             self._delayed = [
-                (item, source.store)
+                (job, source.store)
                 for source in sources
-                for item in source.read()
-                if item.due > 0
-                and not item.consumer
-                and item.name.decode() not in self._stuck
-                and task_of(item.value) not in paused[source]
+                for job in source.read_waiting()
+                if job.due
+                and not job.consumer
+                and job.id not in self._stuck
+                and job.task not in paused[source]
             ]
-            self._delayed.sort(key=lambda each: -each[0].due)
+            self._delayed.sort(key=lambda each: (each[0].due, each[0].created, each[0].id), reverse=True)
         if not self._delayed:
             return False
-        item, store = self._delayed.pop()
-        if not item.tries and rules_of(item.value).get("expires", inf) <= item.due:
-            store.cancel(item.name.decode())  # it would not have started in time
-        else:
-            store.make_due(item)
+        job, store = self._delayed.pop()
+        store.change(MakeDue(job.id, job.revision))
         return True
 
 

@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 import logging
-import re
 import sys
 from collections.abc import Callable
 from typing import NamedTuple
 
 from coterie.tasks._exceptions import rebuild_exception
 from coterie.tasks._running import Outcome
+from coterie.tasks._texts import escape_line, escape_lines
 
 _log = logging.getLogger("coterie.tasks")
-# Control characters, line separators, and the marks that change the direction of text.
-_CONTROLS = re.compile(r"[\x00-\x08\x0a-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
 
 
-class TryEnd(NamedTuple):
+class TryEvent(NamedTuple):
     """The end of a try. The worker that stores the end emits it, just before."""
 
     #: The id by which users know the job.
@@ -30,7 +28,7 @@ class TryEnd(NamedTuple):
     error: BaseException | None
 
 
-Listener = Callable[[TryEnd], None]
+Listener = Callable[[TryEvent], None]
 
 
 def error_of(outcome: Outcome) -> BaseException | None:
@@ -38,14 +36,14 @@ def error_of(outcome: Outcome) -> BaseException | None:
     return None if outcome.exception is None else rebuild_exception(outcome.exception)
 
 
-def report_to_sentry(end: TryEnd) -> None:
+def report_to_sentry(end: TryEvent) -> None:
     """Report a failure, if the program has imported Sentry. Since version 3, it no longer reads the log by default."""
     if end.error is not None and (sentry := sys.modules.get("sentry_sdk")) is not None:
         job = {"id": end.job, "task": end.task, "try": end.number}
         sentry.capture_exception(end.error, tags={"task": end.task}, contexts={"job": job})
 
 
-def log_end(end: TryEnd) -> None:
+def log_end(end: TryEvent) -> None:
     """Write the line of a try. That of a failure has the exception as ``exc_info``."""
     outcome = end.outcome
     if outcome.returned:
@@ -54,6 +52,10 @@ def log_end(end: TryEnd) -> None:
         _log.info("%s %s is canceled after %.3f s", escape_line(end.task), end.job, end.seconds)
     elif outcome.kind == "done":
         _log.info("%s %s is done after %.3f s", escape_line(end.task), end.job, end.seconds)
+    elif outcome.kind == "postponed" and outcome.reason:
+        _log.warning(
+            "%s %s runs again later: %s", escape_line(end.task), end.job, escape_line(outcome.reason)
+        )
     elif outcome.kind == "postponed":
         _log.info("%s %s is postponed by %g s", escape_line(end.task), end.job, outcome.delay)
     else:
@@ -72,13 +74,3 @@ def log_error(error: BaseException | None, trace: str, message: str, *args: obje
     # Formatters print this text. Unlike the rebuilt exception, it has the notes and the members of a group.
     record.exc_text = escape_lines(trace.rstrip()) or None
     _log.handle(record)
-
-
-def escape_line(text: str) -> str:
-    """Escape the control characters in a job's text, which could forge a line of the log or command a terminal."""
-    return text if text.isprintable() else _CONTROLS.sub(lambda match: ascii(match[0])[1:-1], text)
-
-
-def escape_lines(text: str) -> str:
-    """Do as `escape_line` does, but keep the line breaks of a traceback."""
-    return "\n".join(map(escape_line, text.split("\n")))

@@ -8,17 +8,15 @@ from typing import Generic, TypeVar, cast
 
 from coterie._base.awaitables import in_thread
 from coterie._cluster.client.arguments import wait_timeout
-from coterie._cluster.client.contexts_sync import context_of
+from coterie._cluster.recipes.queues.messages import JobStatus, Retry
 from coterie.tasks import (
     _framework as framework,
     _requests_sync as requests,
-    _steering as steering,
 )
 from coterie.tasks._batches import transaction_holds
 from coterie.tasks._current import Run, current_run
 from coterie.tasks._records import JobInfo, info_of
 from coterie.tasks._running import Fail
-from coterie.tasks._states import JobStatus
 from coterie.tasks._store import JobStore
 from coterie.tasks._values import JobReference, is_in_queue
 
@@ -58,7 +56,8 @@ class Job(JobReference, Generic[R]):
 
     def info(self) -> JobInfo:
         """Return the job's task, arguments, status, tries, times, progress and last error."""
-        return info_of(self._store, self.id)
+        [job] = self._store.read_details([self.id])
+        return info_of(self._store, job._replace(id=self.id))
 
     async def ainfo(self) -> JobInfo:
         """Do as `info` does, without blocking the event loop."""
@@ -82,8 +81,7 @@ class Job(JobReference, Generic[R]):
             self._release()
         if (run := self._endangered_run()) is not None and limit != 0:
             self._refuse_to_wait(run)
-        context = context_of(self._store.client)
-        return cast("R", requests.wait_for_result(context, self._store, self.id, limit))
+        return cast("R", requests.wait_for_result(self._store.producer().machine, self.id, limit))
 
     async def aresult(self, timeout: float | timedelta | None = None) -> R:  # noqa: ASYNC109 - as in `result`
         """Do as `result` does, without blocking the event loop. Canceling the wait leaves the job as it is."""
@@ -119,7 +117,8 @@ class Job(JobReference, Generic[R]):
     def cancel(self, *, running: bool = False) -> bool:
         """Cancel the job if it is waiting, and return whether it is canceled.
 
-        That also cancels the jobs that depend on it, and the job that it has returned. No handler runs for any of them.
+        That also cancels the jobs that depend on it, and the job that it has returned, unless that one has absorbed a
+        duplicate. No handler runs for any of them.
 
         With `running`, a running job is stopped as its time limit would stop it, and ends as canceled. Until its worker has
         done so, which usually takes less than a second, its status is still "running". Under `Tasks.drain` and in a
@@ -139,7 +138,7 @@ class Job(JobReference, Generic[R]):
         The jobs that have failed because they depend on it wait for it again. If it has itself failed because of other
         jobs, among its arguments or returned, those are retried too.
         """
-        return steering.retry(self._store, self.id)
+        return bool(self._store.change(Retry(self.id))[0].changed)
 
     async def aretry(self) -> bool:
         """Do as `retry` does, without blocking the event loop."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import weakref
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
 from coterie._cluster.client import contexts_sync
@@ -15,67 +15,62 @@ from coterie._cluster.client.keyvalue_async import KeyValue
 from coterie._cluster.client.tasks import adapt_core
 from coterie._cluster.connect.following_cores import _FollowingCore
 from coterie._cluster.connect.hosted_sync import _HostedCore
-from coterie._cluster.recipes.queues.enqueue_listeners import note_enqueued
-from coterie._cluster.recipes.queues.producers_async import Producer, check_usable
+from coterie._cluster.recipes.queues.machines_async import QueueMachine
+from coterie._cluster.recipes.queues.messages import Enqueue
+from coterie._cluster.recipes.queues.producers_async import Producer
 from coterie.exceptions import StoppedError
 from coterie.tasks import _requests_async as requests
-from coterie.tasks._enqueuing_async import Enqueuer
-from coterie.tasks._new_jobs import NewJob
 from coterie.tasks._store import JobStore
 
 _T = TypeVar("_T")
 
 
-class _Contexts(threading.local):
-    """For each store, the context of this thread's latest event loop, after the loop and the core that it joins."""
+class _Producers(threading.local):
+    """For each store, the producer of this thread's latest event loop, after the loop and the core that it joins."""
 
     def __init__(self) -> None:
-        self.by_store = weakref.WeakKeyDictionary[JobStore, tuple[object, object, Context]]()
+        self.by_store = weakref.WeakKeyDictionary[JobStore, tuple[object, object, Producer]]()
 
 
-_contexts = _Contexts()
+_producers = _Producers()
 
 
-async def enqueue(store: JobStore, jobs: Sequence[NewJob]) -> list[str]:
+async def enqueue(store: JobStore, action: Enqueue) -> list[str]:
     """Do as `JobStore.enqueue` does, in a process that has a client."""
-
-    async def request(context: Context) -> list[str]:
-        check_usable(context)
-        await requests.reserve(context, store, store.space, store.size_of_jobs([job.item for job in jobs]))
-        siblings: Any = store.producer().siblings  # waking them never blocks
-        return await Enqueuer(context, store, Producer(context, store.keys, siblings)).add(jobs)
-
-    ids = await _call(store, request)
-    note_enqueued(store.keys, ids)
+    ids, reply = await _call(store, lambda producer: producer.enqueue(action))
+    store.note_reply(reply)
     return ids
 
 
 async def wait_for_result(store: JobStore, job: str, limit: float | None) -> object:
     """Implement `Job.aresult`."""
-    return await _call(store, lambda context: requests.wait_for_result(context, store, job, limit))
+    return await _call(store, lambda producer: requests.wait_for_result(producer.machine, job, limit))
 
 
-async def _call(store: JobStore, request: Callable[[Context], Awaitable[_T]]) -> _T:
+async def _call(store: JobStore, request: Callable[[Producer], Awaitable[_T]]) -> _T:
     """Make a request, and again if the client has gone on with a restored or new cluster."""
-    context = _context_for(store)
+    producer = _producer_for(store)
     try:
-        return await request(context)
+        return await request(producer)
     except StoppedError:
-        if _context_for(store) is context:
+        if _producer_for(store) is producer:
             raise
-    return await request(_context_for(store))
+    return await request(_producer_for(store))
 
 
-def _context_for(store: JobStore) -> Context:
+def _producer_for(store: JobStore) -> Producer:
     blocking = contexts_sync.context_of(store.client)
     loop = asyncio.get_running_loop()
     inner = _without_proxies(blocking.core)
-    known = _contexts.by_store.get(store)
+    known = _producers.by_store.get(store)
     if known is None or known[0] is not loop or known[1] is not inner:
         core = adapt_core(inner, blocking.timeout)
         kv = KeyValue(core, blocking.timeout, has_members=blocking.capabilities.has_members)
         context = Context(core, kv, blocking.timeout, blocking.capabilities, blocking.labels)
-        known = _contexts.by_store[store] = loop, inner, context
+        for_threads = store.producer()
+        siblings: Any = for_threads.siblings  # waking them never blocks
+        producer = Producer(QueueMachine(context, store.prefix, for_threads.machine.retention), siblings)
+        known = _producers.by_store[store] = loop, inner, producer
     return known[2]
 
 

@@ -21,9 +21,10 @@ from coterie._base.prometheus import (
 )
 from coterie._cluster.client.arguments import address as checked_address, refused
 from coterie._cluster.client.contexts_sync import context_of
+from coterie._cluster.recipes.queues.machines_sync import QueueMachine
 from coterie._cluster.recipes.queues.survey import QueueSurvey, TaskCounts, oldest_due_age
 from coterie.exceptions import CoterieError
-from coterie.tasks._events import TryEnd
+from coterie.tasks._events import TryEvent
 from coterie.tasks._settling import Settler
 from coterie.tasks._store import JobStore
 
@@ -89,12 +90,10 @@ class QueueMetrics:
         )
         with contextlib.suppress(CoterieError):
             text = "Jobs that wait or run, on all workers."
-            queued = sum(map(self._count_keys, self._store.keys.item_prefixes))
-            yield new_gauge("coterie_tasks_queued", text, queued, queue=queue)
+            size = self._survey().size()
+            yield new_gauge("coterie_tasks_queued", text, size.queued, queue=queue)
             text = "Jobs that have failed for good."
-            yield new_gauge(
-                "coterie_tasks_failed", text, self._count_keys(self._store.keys.failed), queue=queue
-            )
+            yield new_gauge("coterie_tasks_failed", text, size.failed, queue=queue)
             text = "How long the oldest due job has waited; 0 if none is due."
             counts = self._count_tasks()
             yield new_gauge("coterie_tasks_oldest_due_seconds", text, oldest_due_age(counts), queue=queue)
@@ -104,23 +103,28 @@ class QueueMetrics:
     def why_unreachable(self) -> str:
         """Return why the queue's cluster does not answer; an empty string if it does."""
         try:
-            self._count_keys(self._store.keys.consumers)
+            self._survey().paused_tasks()
         except CoterieError as error:
             return str(error)
         return ""
 
     def _count_tasks(self) -> dict[str, TaskCounts] | None:
         if (began := time.monotonic()) >= self._counts[1]:
-            survey = QueueSurvey(context_of(self._store.client).core, self._store.keys, _TIMEOUT)
+            survey = self._survey()
             counts = survey.count_tasks(_SEARCH_MAX)
-            rest = _REST * min(time.monotonic() - began, _SEARCH_MAX) if survey.reads > 1 else 0
+            rest = (
+                _REST * min(time.monotonic() - began, _SEARCH_MAX)
+                if survey.machine.reads > 1 or not survey.machine.is_on_members
+                else 0
+            )
             self._counts = counts, began + rest
         return self._counts[0]
 
-    def _count_keys(self, prefix: bytes) -> int:
-        return self._store.client.kv.count(prefix, timeout=_TIMEOUT)
+    def _survey(self) -> QueueSurvey:
+        context = context_of(self._store.client)
+        return QueueSurvey(QueueMachine(context._replace(timeout=_TIMEOUT), self._store.prefix))
 
-    def _count(self, end: TryEnd) -> None:
+    def _count(self, end: TryEvent) -> None:
         kind = end.outcome.kind
         with self._lock:
             self._tries[end.task, "failed" if kind == "given up" else kind] += 1

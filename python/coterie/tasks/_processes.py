@@ -23,9 +23,10 @@ from coterie.tasks import _child
 from coterie.tasks._plans import StartupPlan
 from coterie.tasks._protocol import End, Progress, Start, decode_progress, encode_attempts
 from coterie.tasks._running import Outcome, Stage, exceeded, joined_trace, outcome_of
-from coterie.tasks._settling import START_DELAY, Ending, Try
+from coterie.tasks._settling import START_DELAY, Ending
 from coterie.tasks._stacks import Stack, request_stacks
 from coterie.tasks._store import JobStore
+from coterie.tasks._tries import Try
 
 _log = logging.getLogger("coterie.tasks")
 # Seconds that a process gets to exit after its hooks have ended. It waits for the threads that its jobs have left.

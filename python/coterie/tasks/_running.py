@@ -19,14 +19,19 @@ from typing import Any, Literal, NamedTuple
 
 from coterie._base.durations import in_seconds
 from coterie._base.types import float_or_nan
-from coterie._cluster.recipes.queues.backlog import REQUEST_MAX, WORKER_LOST, checked_delay, described
+from coterie._cluster.recipes.queues.new_items import REQUEST_MAX, checked_delay
+from coterie._cluster.recipes.queues.reasons import WORKER_LOST, described
 from coterie.exceptions import TaskError, WorkerDiedError
-from coterie.tasks._current import Run, RunningJob, current, current_job  # noqa: F401 - pickles of 0.10.0 name it here
+from coterie.tasks._current import Run, RunningJob, current, current_job, lacks_room  # noqa: F401 - pickles of 0.10.0 name it here
 from coterie.tasks._exceptions import ExceptionRecord, record_exception
 from coterie.tasks._states import ERROR
 from coterie.tasks._store import Attempt, Hook, JobCall, JobStore, UnknownTaskError, is_generator
 from coterie.tasks._values import JobReference, decode_result, decoded, encode_result, is_in_queue
 
+#: The largest result. A request also holds the keys of its job.
+RESULT_MAX = REQUEST_MAX - 4096
+# Seconds until a job runs again, after one of its children has found no room.
+_ROOM_DELAY = 1.0
 # The characters of a traceback that are kept. Its end says the most.
 _TRACE_MAX = 16_000
 # The characters that are kept of each end of a message, if its traceback is too long.
@@ -93,7 +98,7 @@ class Outcome(NamedTuple):
     """
 
     kind: Literal["done", "postponed", "failed", "given up", "unknown", "not started", "canceled"]
-    #: The failure in one line, or why a job that is done has no result.
+    #: The failure in one line, why a job that is done has no result, or why it has to run again.
     reason: str = ""
     #: The path of the exception's class, and its traceback.
     error: str = ""
@@ -106,10 +111,8 @@ class Outcome(NamedTuple):
     is_interrupted: bool = False
     #: The id of the job that the function has returned in place of a result.
     returned: str = ""
-    #: The last progress that the try has reported, encoded.
-    progress: bytes = b""
-    #: For a try that has raised `Postpone`: whether it has recorded children.
-    has_children: bool | None = None
+    #: Whether the function has raised `Postpone`, so that its next run enqueues its children again.
+    forgets_children: bool = False
 
 
 #: The outcome of a try whose worker was lost. Another worker learns of it when it is offered the job.
@@ -360,7 +363,7 @@ def _argument(attempt: Attempt, job: str) -> object:
 
 def _new_run(store: JobStore, attempt: Attempt, call: JobCall, *, is_drained: bool) -> Run:
     job = RunningJob(store.public_id(attempt.job), call.task.name, attempt.number, call.tries)
-    return Run(store, attempt.job, job, attempt.value, is_drained=is_drained)
+    return Run(store, attempt.job, job, attempt.depth, is_drained=is_drained)
 
 
 def run_call(store: JobStore, attempt: Attempt, call: JobCall, scope: Scope, report: Reporter) -> Outcome:
@@ -432,32 +435,43 @@ def _outcome_of_error(run: Run, stage: Stage, error: BaseException) -> Outcome:
     if run.violation is not None:
         return outcome_of("given up", run.violation)
     if stage != "given up" and (delay := postponement(error)) is not None:
-        return Outcome("postponed", delay=delay, has_children=run.has_records)
-    return outcome_of("given up" if is_final(error) else stage, error)._replace(progress=run.progress)
+        if lacks_room(error):
+            return Outcome("postponed", described(error), delay=delay)
+        return Outcome("postponed", delay=delay, forgets_children=True)
+    return outcome_of("given up" if is_final(error) else stage, error)
 
 
 def _outcome_of_result(run: Run, call: JobCall) -> Outcome:
     if run.violation is not None:
         return outcome_of("given up", run.violation)
-    if isinstance(job := call.value, JobReference) and is_in_queue(job, run.store):
-        if job.id == run.name:
-            return outcome_of(
-                "given up", ValueError("a job cannot return itself: raise Postpone to run it again")
-            )
-        return Outcome("done", returned=job.id)
+    if isinstance(job := call.value, JobReference):
+        return _outcome_of_returned(run, job)
     # Only now is it known that a decorator passes the generator on, and does not run it.
     if isinstance(call.value, _GENERATORS) and is_generator(inspect.unwrap(call.task.function)):
         problem = f"the task {call.task.name!r} is a generator function: return a list instead of using yield"
         return outcome_of("given up", TypeError(problem))
     try:
-        return Outcome("done", result=encoded_result(call), progress=run.progress)
+        return Outcome("done", result=encoded_result(call))
     except Exception as error:  # noqa: BLE001 - a value's own methods may raise anything
-        return Outcome("done", described(error), progress=run.progress)
+        return Outcome("done", described(error))
+
+
+def _outcome_of_returned(run: Run, job: JobReference) -> Outcome:
+    if not is_in_queue(job, run.store):
+        problem = (
+            f"a job cannot wait for {job!r}, which belongs to another queue: "
+            "register both tasks with one Tasks object, or return the job's id"
+        )
+    elif job.id == run.name:
+        problem = "a job cannot return itself: raise Postpone to run it again"
+    else:
+        return Outcome("done", returned=job.id)
+    return outcome_of("given up", ValueError(problem))
 
 
 def encoded_result(call: JobCall) -> bytes:
     """Return what a call has returned, or raise the reason why it cannot be stored."""
-    if len(result := encode_result(call.value)) > REQUEST_MAX:
+    if len(result := encode_result(call.value)) > RESULT_MAX:
         raise ValueError(f"the result has {len(result):,} bytes, and the limit is 1.5 MB")
     return result
 
@@ -470,7 +484,12 @@ def is_final(error: BaseException) -> bool:
 
 
 def postponement(error: BaseException) -> float | None:
-    """Return the delay of a `Postpone`, or of an exception group that contains no other kind of exception."""
+    """Return the delay of a `Postpone`, or of an exception group that contains no other kind of exception.
+
+    The error of a child that has found no room counts as one, unless the job must not start twice.
+    """
+    if lacks_room(error) and not is_final(error):
+        return _ROOM_DELAY
     if isinstance(error, BaseExceptionGroup):
         delays = [postponement(each) for each in error.exceptions]
         return None if None in delays else max(each or 0.0 for each in delays)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import logging
 import time
@@ -11,12 +10,13 @@ from math import inf
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from coterie._cluster.client.arguments import refused, text
-from coterie._cluster.client.cores import OUTAGES, Compare, Step
-from coterie._cluster.recipes.queues.backlog import StoredItem
-from coterie._cluster.recipes.queues.queues_sync import producer_of
-from coterie.exceptions import CompactedError, ConfigError, QuotaError
+from coterie._cluster.client.contexts_sync import context_of
+from coterie._cluster.client.cores import OUTAGES
+from coterie._cluster.recipes.queues.messages import Enqueue, Mark, NewJob
+from coterie._cluster.recipes.queues.new_items import new_ids
+from coterie._cluster.recipes.queues.producers_sync import check_usable
+from coterie.exceptions import ConfigError, QuotaError
 from coterie.tasks._store import JobStore, TaskSpec
-from coterie.tasks._values import decoded
 
 _log = logging.getLogger("coterie.tasks")
 # The longest wait between two looks at the clock, in seconds.
@@ -25,8 +25,6 @@ _INTERVAL = 1.0
 _SKEW = 60.0
 # More seconds than any change of daylight saving time shifts the clock by.
 _SHIFT_MAX = 3 * 3600
-# The length of the name of an item that belongs to no group.
-_UNGROUPED_NAME = 32
 # The names that cron has for some expressions, and cronsim lacks.
 _NAMES = {
     "@hourly": "0 * * * *",
@@ -120,69 +118,39 @@ class Scheduler:
     def _begin_period(self, task: TaskSpec, start: float, end: float) -> bool:
         """Enqueue the job of a period if it is missing. Return False if another worker has interfered."""
         store = self._store
-        queue = producer_of(store.queue)
-        queue.check_usable()
-        key = store.key("period", task.name)
-        entry = store.client.kv.entry(key)
-        last = None if entry is None else float(entry.value)
+        check_usable(context_of(store.client))
+        paths = [f"{kind}/{task.name}".encode() for kind in ("period", "schedule")]
+        period, last_schedule = entries = [store.client.kv.entry(store.prefix + path) for path in paths]
+        last = None if period is None else float(period.value)
         if last is not None and last > end + _SKEW:
             message = "%s was last enqueued %.0f seconds in the future, so the clock of some worker is wrong"
             _log.warning(message, task.name, last - time.time())
             last = None
-        conditions: list[Compare] = [("mod_revision", "==", key, False, entry.mod_revision if entry else 0)]
         schedule = str(task.cron or task.every).encode()
-        last_schedule = store.client.kv.get(schedule_key := store.key("schedule", task.name))
-        steps: list[Step] = [("put", schedule_key, schedule)]
+        is_same = last_schedule is not None and last_schedule.value == schedule
+        values = repr(max(start, last or start)).encode(), schedule
+        marks = [
+            Mark(path, entry.mod_revision if entry else 0, value)
+            for path, entry, value in zip(paths, entries, values, strict=True)
+        ]
         if last is not None and last >= start:
-            return last_schedule == schedule or queue.add(conditions, steps)
-        steps.append(("put", key, repr(start).encode()))
-        group = _group_of(store, task)
-        # A job that returns another moves to the second prefix, and never back.
-        groups = [group, store.keys.item_prefixes[1] + group.removeprefix(store.keys.items)]
-        earlier, _ = queue.read_groups(groups)
+            return is_same or self._enqueue(task, start, marks, is_due=False)
         # A period that began before its schedule existed was not missed. Releases before 0.7.0 stored no schedule.
-        is_new = last_schedule not in (None, schedule) or (last is None and task.cron is not None)
+        is_new = (last_schedule is not None and not is_same) or (last is None and task.cron is not None)
         lateness = time.time() - start
         is_due = not is_new or lateness < _SKEW
         if is_due and lateness > task.max_lateness:
             _log.warning("%s gets no job for a period that began %.0f seconds ago", task.name, lateness)
-        elif is_due and not earlier:
-            value, _ = task.encoded((), {}, None, time.time())
-            steps += store.keys.addition(store.keys.new_item(value, task.priority, 0.0, group))
-        if not queue.add(conditions, steps):
-            return False
-        for item in earlier:
-            _log.info("%s gets no new job, because %s has not ended", task.name, item.name.decode())
-            if item.delayed_until and not item.consumer:
-                store.make_due(item)  # or a delay that a wrong clock has set would stop the schedule
-        return True
+            is_due = False
+        return self._enqueue(task, start, marks, is_due=is_due)
 
-
-def is_too_late(store: JobStore, item: StoredItem) -> bool:
-    """Return whether a job that has never started is a periodic one, and has exceeded its task's `max_lateness`."""
-    if len(item.name) <= _UNGROUPED_NAME:  # most jobs need no decoding
-        return False
-    try:
-        task = store.tasks[decoded(item.value)["task"]]
-    except (KeyError, ValueError, RecursionError):
-        return False
-    if task.max_lateness == inf or not item.key.startswith(_group_of(store, task)):
-        return False
-    # A job that has waited since an earlier period stands for the present one. A retried job is younger.
-    period = store.client.kv.entry(store.key("period", task.name))
-    if period is None or item.created > period.mod_revision:
-        return False
-    return time.time() > float(period.value) + task.max_lateness and not _was_postponed(store, item)
-
-
-def _was_postponed(store: JobStore, item: StoredItem) -> bool:
-    """Return whether a periodic job had a delay before it was taken, or that cannot be known."""
-    with contextlib.suppress(CompactedError):
-        previous = store.client.kv.entry(item.key, revision=item.revision - 1)
-        return previous is not None and StoredItem.of(previous).delayed_until is not None
-    return True
-
-
-def _group_of(store: JobStore, task: TaskSpec) -> bytes:
-    """Return the prefix of the keys of a task's periodic jobs."""
-    return store.keys.group(json.dumps([task.name]))
+    def _enqueue(self, task: TaskSpec, start: float, marks: list[Mark], *, is_due: bool) -> bool:
+        """Set the keys of a period, and add its job if it is due. Return False if the keys have changed."""
+        call, _ = task.encoded((), {}, None, time.time())
+        jobs = [NewJob(*new_ids(1, json.dumps([task.name])), call)] if is_due else []
+        expires = start + task.max_lateness if task.max_lateness < inf else None
+        command = Enqueue(jobs, task.priority, expires=expires, is_periodic=True, marks=marks)
+        _, reply = self._store.producer().enqueue(command)
+        for _, earlier in reply.duplicates:
+            _log.info("%s gets no new job, because %s has not ended", task.name, earlier)
+        return reply.refusal is None

@@ -14,9 +14,9 @@ from coterie._base import simulated
 from coterie.tasks._draining import LocalScope
 from coterie.tasks._plans import StartupPlan
 from coterie.tasks._running import Outcome, outcome_of
-from coterie.tasks._settling import Try
 from coterie.tasks._store import JobStore
-from coterie.tasks._values import call_in
+from coterie.tasks._tries import Try
+from coterie.tasks._values import plain_call, to_json
 
 
 class SimulatedJobProcess:
@@ -59,7 +59,9 @@ class SimulatedJobProcess:
         attempt = current.attempt
 
         def note_start() -> None:
-            process.note(f"starts try {attempt.number} of {(call_in(attempt.value) + b'}').decode()[:100]}")
+            process.note(
+                f"starts try {attempt.number} of {to_json(plain_call(attempt.value)).decode()[:100]}"
+            )
             if current.task in self._store.tasks:
                 process.make_interruptible(self._store.tasks[current.task].function)
 

@@ -1,18 +1,4 @@
-"""The state behind `coterie.tasks`: the registered functions, and the keys of their jobs.
-
-A job is an item of a work queue. These keys lie beside the queue's own, and end with the id of their job:
-
-- ``result/``: the result. ``dropped/``: why a job that is done has no result. ``canceled/``: empty.
-- ``moved/``: the id of the job that stands for it. ``record/``: what `Job.info` tells of a job that is done or canceled.
-- ``history/``: the call and its tries, if the store keeps them. Like the keys above, it expires and has a budget.
-- ``trace/``: the last try of a failed job. It is deleted with the failure.
-- ``stop/``: empty. It asks the worker of a running job to stop it.
-
-``unique/GROUP`` holds the id of a job for its ``unique_for``. A job's notes are its ``progress``, the ``error`` of its last
-failed try, ``returned``, and ``final``, which says that others have acted on its failure.
-
-`store/scheduler/keys.rs` describes the keys of lines, pauses, workers, outcomes, children and notes.
-"""
+"""The state behind `coterie.tasks`: the registered functions, and the requests to the queue of their jobs."""
 
 from __future__ import annotations
 
@@ -27,11 +13,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
-from coterie import _coterie
 from coterie._base import simulated
 from coterie._cluster.client.connections import origin_of
 from coterie._cluster.client.contexts_sync import context_of
-from coterie._cluster.client.cores import Compare, Step, TransactionReply
+from coterie._cluster.client.cores import OUTAGES
 from coterie._cluster.client.holds import checked_ttl
 from coterie._cluster.client.keys import prefix_of
 from coterie._cluster.connect.client_sync import Client, connect
@@ -43,21 +28,38 @@ from coterie._cluster.connect.following import (
     shared_client,
     test_client,
 )
-from coterie._cluster.recipes.caches.budgets import DEFAULT_RESERVE, Budget, size_of
-from coterie._cluster.recipes.followers_sync import delete_each
-from coterie._cluster.recipes.queues.backlog import Layout, StoredItem, line_of, unchanged
-from coterie._cluster.recipes.queues.enqueue_listeners import note_enqueued
+from coterie._cluster.recipes.caches.budgets import DEFAULT_RESERVE, Budget
+from coterie._cluster.recipes.queues.consumers_sync import Role
+from coterie._cluster.recipes.queues.machines_sync import QueueMachine
+from coterie._cluster.recipes.queues.messages import (
+    Cancel,
+    Enqueue,
+    Evict,
+    JobDetails,
+    JobState,
+    Leftover,
+    Pause,
+    QueueAction,
+    QueueQuery,
+    QueueReply,
+    RateRule,
+    ReadDetails,
+    ReadLeftovers,
+    ReadStates,
+    Retention,
+    TaskProfile,
+    WorkerProfile,
+)
+from coterie._cluster.recipes.queues.new_items import BATCH_MAX
 from coterie._cluster.recipes.queues.producers_sync import Producer
-from coterie._cluster.recipes.queues.queues_sync import WorkQueue, producer_of
-from coterie._cluster.recipes.queues.scheduling import Profile, RateRule
-from coterie._cluster.recipes.queues.workers import open_with_profile
+from coterie._cluster.recipes.queues.queues_sync import WorkQueue, consumer_of
+from coterie._cluster.recipes.queues.survey import QueueSurvey
+from coterie._cluster.recipes.queues.workers import open_as
 from coterie._cluster.recipes.rates import Rate
-from coterie.exceptions import ConfigError, CoterieError, QuotaError, StoppedError
-from coterie.tasks import _framework as framework, _requests_sync as requests, _steering as steering
-from coterie.tasks._enqueuing_sync import Enqueuer
-from coterie.tasks._new_jobs import NewJob, check_unreturned
+from coterie.exceptions import ConfigError, StoppedError
+from coterie.tasks import _framework as framework, _requests_sync as requests
+from coterie.tasks._notices import log_notices
 from coterie.tasks._records import handled_failure
-from coterie.tasks._states import JobState
 from coterie.tasks._values import JobReference, encode_job, handler_name
 
 Hook = Callable[[], object]
@@ -71,12 +73,6 @@ _producers = weakref.WeakKeyDictionary["JobStore", tuple[Client, Producer]]()
 DEFAULT_BUDGET = "256 MiB"
 DEFAULT_RESULT_TTL = 600.0
 _DEFAULT_TRIES: int = inspect.signature(Client.queue).parameters["tries"].default
-_EXPIRING = "record", "result", "dropped", "canceled", "moved", "history"
-# Keys are read one by one, unless they are at least this many, and this part of all keys under their prefix.
-_SCAN_MIN = 16
-_SCAN_SHARE = 1 / 8
-# How many keys an eviction reads at once.
-_PAGE = 1024
 
 
 class UnknownTaskError(Exception):
@@ -88,8 +84,10 @@ class Attempt(NamedTuple):
 
     job: str
     number: int
-    #: The value of the queue item.
+    #: The encoded call, the name of its task, and the number of the job's ancestors.
     value: bytes
+    task: str
+    depth: int
     worker: str
     started: float
     #: The earlier tries, if the store keeps them.
@@ -142,7 +140,7 @@ class TaskSpec:
         now: float | None = None,
         depth: int = 0,
     ) -> tuple[bytes, list[JobReference]]:
-        """Return the value of the queue item for a job with these arguments, and the jobs among them."""
+        """Return the call of a job with these arguments, and the jobs among them."""
         try:
             self._bind(args, kwargs)
             return encode_job(self.name, args, kwargs, line, now, depth)
@@ -180,11 +178,15 @@ class JobCall:
 
 
 class _Space(Budget):
-    """The budget of the results, and what this process knows of the store's size."""
+    """The budget of the results, and what this process has stored."""
 
-    quota = 0.0  # for pickles of 0.6.0
-    #: The bytes that this process has written since it measured the free space.
-    written = 0
+    #: The bytes of results and records that this process has stored, and has not counted toward the budget.
+    uncounted = 0
+
+    @property
+    def result_max(self) -> int:
+        """The bytes of the largest result."""
+        return self._bytes
 
 
 class JobStore:
@@ -228,7 +230,6 @@ class JobStore:
         self._first_address = local_address(None)
         self._spaces = simulated.PerProcess(functools.partial(_Space, budget))
         self.home = prefix_of("queue", name)
-        self.keys = Layout(name)
         self.result_ttl = checked_ttl(result_ttl, "result_ttl")
         self.tasks: dict[str, TaskSpec] = {}
 
@@ -236,6 +237,11 @@ class JobStore:
     def name(self) -> str:
         """The name of the queue."""
         return self._name
+
+    @property
+    def prefix(self) -> bytes:
+        """The prefix of the queue's keys."""
+        return self.home.encode()
 
     @property
     def client(self) -> Client:
@@ -307,9 +313,20 @@ class JobStore:
         The queue has enough tries for every task. The worker applies each task's own number.
         """
         settings: dict[str, Any] = {**self._settings, "tries": self._most_tries()}
-        rules = [(it.name, it.concurrency, self.rate_rule(it.name)) for it in self.tasks.values()]
-        profile = Profile(_coterie.queue_profile(takes_all or self.imports_tasks, rules), ignores_rates)
-        return open_with_profile(self.client.queue(self._name, **settings), profile)
+        profile = WorkerProfile(takes_all or self.imports_tasks, [*map(self._profile_of, sorted(self.tasks))])
+        return open_as(
+            self.client.queue(self._name, **settings), Role(profile, ignores_rates, self._retention())
+        )
+
+    def _profile_of(self, name: str) -> TaskProfile:
+        task = self.tasks[name]
+        tries = min(task.tries or self.tries, 1 << 63)
+        return TaskProfile(
+            name, tries, self.has_handler(name) or False, task.concurrency, self.rate_rule(name)
+        )
+
+    def _retention(self) -> Retention:
+        return Retention(self.result_ttl, round(self.reserved_share * 1e6))
 
     def rate_rule(self, name: str) -> RateRule | None:
         """Return the rate limit that this process has for a task."""
@@ -317,8 +334,10 @@ class JobStore:
             return None
         rate = Rate.in_seconds(*task.rate)
         if task.rate_name is not None:
-            return rate.key_prefix(task.rate_name), rate.n, rate.per
-        return rate.key_prefix(f"tasks.{self._name}") + quote(task.name, safe=""), rate.n, rate.per
+            key = rate.key_prefix(task.rate_name)
+        else:
+            key = rate.key_prefix(f"tasks.{self._name}") + quote(task.name, safe="")
+        return RateRule(key.encode(), rate.n, rate.per)
 
     def _most_tries(self) -> int:
         return max([self.tries, *(task.tries or 0 for task in self.tasks.values())])
@@ -332,10 +351,11 @@ class JobStore:
         delays = self.tasks[task].retry_delays if task in self.tasks else ()
         return delays[min(number, len(delays)) - 1] if delays else None
 
-    def handler_of(self, task: str) -> TaskSpec | None:
-        """Return the task that gets the failures of another."""
-        handler = self.tasks.get(handler_name(task))
-        return handler if handler is not None and handler.is_handler else None
+    def has_handler(self, task: str) -> bool | None:
+        """Return whether a task has a failure handler; None if this process does not know the task."""
+        if task not in self.tasks and not self.imports_tasks:
+            return None
+        return (handler := self.tasks.get(handler_name(task))) is not None and handler.is_handler
 
     def job(self, id: str) -> object:
         """Return the `Job` for an id."""
@@ -360,157 +380,115 @@ class JobStore:
         """Return the id by which users know a job."""
         return job
 
-    def key(self, part: str, job: str) -> str:
-        """Return one of the keys of a job."""
-        return f"{self.home}{part}/{job}"
-
-    def commit(self, conditions: Sequence[Compare], steps: Sequence[Step]) -> TransactionReply:
-        """Run a transaction."""
-        context = context_of(self.client)
-        return context.core.transaction(conditions, steps, [], context.timeout)
-
-    def write(self, steps: Sequence[Step]) -> None:
-        """Run a transaction without conditions."""
-        if self.forward is not None:
-            self.forward("write", steps)
-        elif steps:
-            self.commit([], steps)
-
-    def read_values(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """Return the values of some keys in one part of the queue."""
-        if self.forward is not None:
-            return list(self.forward("read_values", keys))
-        kv = self.client.kv
-        prefix = keys[0].rpartition(b"/")[0] + b"/" if keys else b""
-        if len(keys) < _SCAN_MIN or len(keys) < kv.count(prefix) * _SCAN_SHARE:
-            return [kv.get(key) for key in keys]
-        return [*map({entry.key: entry.value for entry in kv.range(prefix)}.get, keys)]
-
-    def check_parent(self, job: str) -> None:
-        """Raise `TaskError` if a job whose try wants to enqueue has ended without that try."""
-        if self.forward is not None:
-            self.forward("check_parent", job)
-        else:
-            check_unreturned(self.read(job, tells_running=False))
-
-    def enqueue(self, jobs: Sequence[NewJob]) -> list[str]:
-        """Do as `Enqueuer.add` does, if the store has room."""
-        if self.forward is not None:
-            return list(self.forward("enqueue", jobs))
-        producer = self.producer()
-        producer.check_usable()
-        self.reserve(self.size_of_jobs([job.item for job in jobs]))
-        ids = Enqueuer(context_of(self.client), self, producer).add(jobs)
-        note_enqueued(self.keys, ids)
-        return ids
-
-    def size_of_jobs(self, items: Sequence[StoredItem]) -> int:
-        """Return the space that new jobs need. A worker writes each item again when it takes it."""
-        return 2 * (len(items) * size_of(self.home, b"") + sum([len(item.value) for item in items]))
+    # Requests
 
     def producer(self) -> Producer:
-        """Return the part of the queue that adds items."""
-        if simulated.current.process is not None:
-            return producer_of(self.queue)
+        """Return the part of the queue that adds jobs."""
         client = self.client
-        known = _producers.get(self)
+        known = None if simulated.current.process is not None else _producers.get(self)
         if known is None or known[0] is not client:
-            known = _producers[self] = client, producer_of(self.queue)
+            machine = QueueMachine(context_of(client), self.prefix, self._retention())
+            known = client, Producer(machine, consumer_of(self.queue).siblings)
+            if simulated.current.process is None:
+                _producers[self] = known
         return known[1]
 
-    def rewrite_new(self, item: StoredItem) -> None:
-        """Replace the item that `enqueue` has stored, unless a worker has taken it or it was canceled."""
-        if self.forward is not None:
-            self.forward("rewrite_new", item)
-            return
-        is_new: Compare = "version", "==", item.key, False, 1
-        self.producer().add([is_new], self.keys.addition(item))
+    def survey(self) -> QueueSurvey:
+        """Return a new look at the queue."""
+        return QueueSurvey(self.producer().machine)
 
-    def make_due(self, item: StoredItem) -> None:
-        """End the delay of a waiting job, unless the job has changed."""
-        steps = self.keys.addition(item._replace(due=0.0))
-        # The time in the ticket of a job in a line decides its order.
-        producer_of(self.queue).add([unchanged(item)], steps if line_of(item.value) is None else steps[:1])
+    def enqueue(self, action: Enqueue) -> list[str]:
+        """Add the first jobs, and return their ids, as `Producer.enqueue` does."""
+        if self.forward is not None:
+            return list(self.forward("enqueue", action))
+        ids, reply = self.producer().enqueue(action)
+        self.note_reply(reply)
+        return ids
+
+    def change(self, *actions: QueueAction) -> list[QueueReply]:
+        """Carry out some commands with their cascades, and return their replies."""
+        if self.forward is not None:
+            return list(self.forward("change", *actions))
+        replies = self.producer().change(*actions)
+        for reply in replies:
+            self.note_reply(reply)
+        return replies
+
+    def ask(self, query: QueueQuery) -> Any:
+        """Return the answer to a query."""
+        return self.forward("ask", query) if self.forward else self.producer().machine.ask(query)
+
+    def read(self, job: str) -> JobState:
+        """Return the state of a job."""
+        return requests.read_state(self.producer().machine, job)[0]
+
+    def read_states(self, jobs: Sequence[str]) -> list[JobState]:
+        """Return the states of some jobs."""
+        if self.forward is not None:
+            return list(self.forward("read_states", jobs))
+        return self.producer().machine.read_each(ReadStates, jobs)
+
+    def read_details(self, jobs: Sequence[str]) -> list[JobDetails]:
+        """Return all that is known of some jobs."""
+        if self.forward is not None:
+            return list(self.forward("read_details", jobs))
+        return self.producer().machine.read_each(ReadDetails, jobs)
 
     def pause(self, task: str) -> None:
         """Let no more jobs of a task start."""
-        self.client.kv.put(self.keys.pause(task), b"")
+        self.change(Pause(task, is_paused=True))
 
     def resume(self, task: str) -> None:
         """End the pause of a task."""
-        self.producer().add([], [("delete", self.keys.pause(task), False)])
+        self.change(Pause(task, is_paused=False))
 
     def is_paused(self, task: str) -> bool:
         """Return whether a task is paused."""
-        return self.keys.pause(task) in self.client.kv
-
-    def delete_parking_index(self) -> None:
-        """Delete the index in which workers of 0.10.0 list jobs that wait, if all of those jobs have ended."""
-        prefix = self.key("parked", "")
-        with contextlib.suppress(CoterieError):  # the next worker tries again
-            if self.client.kv.range(prefix, limit=1, keys_only=True):
-                self.commit([("version", "==", self.keys.items, True, 0)], [("delete", prefix, True)])
+        return task in self.survey().paused_tasks()
 
     def cancel(self, job: str, running: bool = False) -> bool:
         """Cancel a job and its relatives, and return whether it is canceled."""
         if self.forward is not None:
             return bool(self.forward("cancel", job, running))
-        return steering.cancel(self, job, running=running)
+        [reply] = self.producer().change(Cancel(job, running))
+        # The caller knows why the dependents are canceled.
+        self.note_reply(reply._replace(notices=[each for each in reply.notices if each.kind != "canceled"]))
+        self.make_room(0)
+        return bool(reply.changed)
 
-    def read(self, job: str, *, tells_running: bool = True) -> JobState:
-        """Return the state of a job."""
-        return requests.read_job(context_of(self.client), self, job, tells_running=tells_running)
-
-    def keep(self, part: str, job: str, value: bytes) -> None:
-        """Store a key for `result_ttl`, within the budget. Raise `RequestError` if there is no room for it."""
-        key = self.key(part, job)
-        self.make_room(size_of(key, value))
-        self.client.kv.put(key, value, ttl=self.result_ttl)
-
-    def step_to_keep(self, part: str, job: str, value: bytes, ttl: float | None = None) -> Step:
-        """Do as `keep` does, but return the write as the step of a transaction."""
-        key = self.key(part, job)
-        self.make_room(size_of(key, value))
-        return "put", key, value, ttl or self.result_ttl
-
-    def step_to_move(self, job: str, other: str) -> Step:
-        """Return the write by which another job stands for one that is removed."""
-        return self.step_to_keep("moved", job, other.encode())
+    def note_reply(self, reply: QueueReply) -> None:
+        """Log what a command has done to other jobs, and note the space that it has used."""
+        space = self.space
+        space.uncounted += reply.kept_bytes
+        if reply.free is not None:
+            space.free = reply.free
+        if reply.notices:
+            log_notices(self, reply.notices)
 
     def make_room(self, size: int) -> None:
-        """Count expiring bytes that are about to be written. Raise `QuotaError` if there is no room for them."""
-        self.reserve(size)
+        """Keep the results within their budget, before more of this size are stored."""
         space = self.space
-        if size > space.limit:
-            raise QuotaError(f"it has {size:,} bytes, and all results may use {space.limit:,.0f}")
-        if space.spend(size):
-            self._evict(size)
-
-    def reserve(self, size: int) -> None:
-        """Count bytes that are about to be written. Raise `QuotaError` if the store is nearly full."""
-        requests.reserve(context_of(self.client), self, self.space, size)
+        # The reply will report these bytes again.
+        spent, space.uncounted = max(space.uncounted, 0) + size, -size
+        if spent and space.spend(spent):
+            with contextlib.suppress(*OUTAGES):  # the next eviction deletes more
+                self._evict(size)
 
     def _evict(self, size: int) -> None:
-        """Delete the oldest expiring keys, until a quarter of the budget is free and `size` bytes fit.
+        """Delete the oldest results and records, until a quarter of the budget is free and `size` bytes fit.
 
         Records go first, so that they take no space from results.
         """
-        kv = self.client.kv
-        stored: list[tuple[bool, int, int, bytes]] = []
-        for part in _EXPIRING:
-            start = b""
-            while page := kv.range(self.key(part, ""), start=start, limit=_PAGE):
-                stored += [
-                    (part != "record", it.mod_revision, size_of(it.key, it.value), it.key) for it in page
-                ]
-                start = page[-1].key + b"\0"
+        leftovers: list[Leftover] = []
+        while page := self.ask(ReadLeftovers(leftovers[-1].path if leftovers else b"")):
+            leftovers += page
         room = self.space.kept(size)
         evicted = []
-        for _, _, used, key in sorted(stored, reverse=True):
-            room -= used
+        for leftover in sorted(leftovers, reverse=True):
+            room -= leftover.size
             if room < 0:
-                evicted.append(key)
-        delete_each(kv, evicted)
+                evicted.append(leftover.path)
+        self.change(*(Evict(evicted[at : at + BATCH_MAX]) for at in range(0, len(evicted), BATCH_MAX)))
 
     def __repr__(self) -> str:
         return f"Tasks({self._name!r})"

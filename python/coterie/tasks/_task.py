@@ -13,6 +13,7 @@ from uuid import UUID
 
 from coterie._cluster.client.arguments import checked_flag, refused, text
 from coterie._cluster.client.holds import checked_ttl
+from coterie._cluster.recipes.queues.new_items import checked_priority
 from coterie.exceptions import ConfigError
 from coterie.tasks._batches import Arguments, Batches, JobOptions
 from coterie.tasks._cells import may_replace_task, note_task
@@ -92,8 +93,8 @@ class Task(Generic[P, R_co]):
         The arguments may also contain up to 10,000 jobs of the same queue. The new job waits until those have ended, and
         gets their results in their places. Type checkers allow that among the first three positional arguments.
 
-        In a job that is retried, the nth call with the same arguments returns the job that an earlier try has enqueued.
-        That holds wherever `current_job` returns the job, so a thread needs the job's context.
+        In a job that is retried, the nth call with the same arguments returns the job that an earlier try has enqueued,
+        unless that one was canceled or discarded. That holds wherever `current_job` returns the job, so a thread needs the job's context.
 
         Raises
         ------
@@ -102,7 +103,9 @@ class Task(Generic[P, R_co]):
         TaskError
             If the result of a job among the arguments is already gone.
         QuotaError
-            If less than an eighth of the store is free.
+            If less than an eighth of the store is free. A running job may also use most of that eighth.
+        ConfigError
+            If the job would be due or expire after the year 9999.
         """
         return Job(self._store, *self._new_batches([(args, kwargs)]).store())
 
@@ -234,7 +237,7 @@ class Task(Generic[P, R_co]):
             is_time = isinstance(expires, datetime)
             expires = _checked_time("expires", expires) if is_time else delay_or_now("expires", expires)  # type: ignore[arg-type]
         given: dict[str, Any] = {
-            "priority": None if priority is None else operator.index(priority),
+            "priority": None if priority is None else checked_priority(priority),
             "delay": (None if at is None else _checked_time("at", at))
             if delay is None
             else delay_or_now("delay", delay),

@@ -7,12 +7,11 @@ import sys
 from collections import defaultdict
 from collections.abc import Sequence
 
-from coterie._cluster.recipes.queues.backlog import Layout
 from coterie._cluster.recipes.queues.enqueue_listeners import enqueue_listeners
 from coterie.tasks import _framework as framework
 
-#: For the prefix of each queue, the names of the items that this process has enqueued in tests, oldest first.
-tested_items = defaultdict[bytes, dict[bytes, None]](dict)
+#: For the prefix of each queue, the ids of the items that this process has enqueued in tests, oldest first.
+tested_items = defaultdict[bytes, dict[str, None]](dict)
 
 
 def is_testing() -> bool:
@@ -31,9 +30,9 @@ def _is_pytest_running() -> bool:
     return "pytest" in sys.modules and ("PYTEST_VERSION" in os.environ or "PYTEST_CURRENT_TEST" in os.environ)
 
 
-def _remember_if_tested(keys: Layout, names: Sequence[str]) -> None:
+def _remember_if_tested(prefix: bytes, ids: Sequence[str]) -> None:
     if is_testing():
-        tested_items[keys.prefix].update(dict.fromkeys(name.encode() for name in names))
+        tested_items[prefix].update(dict.fromkeys(ids))
 
 
 # A test may clear the environment.

@@ -3,14 +3,8 @@
 A tag is an object with one key that begins with a tilde, such as ``{"~tuple": [1, 2]}``. A dict of that shape, or with
 a key that is not a string, is stored as ``{"~dict": [key, value, key, value]}``.
 
-A job among the arguments is stored as ``{"~job": id}``, and is also listed in the *rules* of the job that needs it. Besides
-those of `store/scheduler/keys.rs`, a job may have these rules:
-
-- ``"held"``: it waits for Django's transaction, and absorbs no duplicate.
-- ``"handles"``: the id of the failed job for which it calls a handler.
-- ``"started"`` and ``"has_handler"``: for a job that has returned another, when that try started, and whether its task has
-  a handler. So any worker can end it.
-- ``"unique_until"``: until when it absorbs duplicates, and so its result is kept.
+A job among the arguments is stored as ``{"~job": id}``. The queue's machine reads the first and the last members of a
+call, and adds the member ``"rules"``; `store/scheduler/keys.rs` has their order.
 
 A job or a result with tags begins with a mark, so that all others are read as plain JSON, which is faster.
 """
@@ -21,7 +15,6 @@ import base64
 import contextlib
 import functools
 import json
-import re
 from collections.abc import Callable, Sequence
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -30,7 +23,7 @@ from uuid import UUID
 from zoneinfo import ZoneInfo
 
 from coterie._base.tags import COLLECTIONS, Readers, untag
-from coterie._cluster.recipes.queues.backlog import TAGGED_RESULT
+from coterie._cluster.recipes.queues.reasons import TAGGED_RESULT
 from coterie._coterie import tagged_json
 
 if TYPE_CHECKING:
@@ -41,8 +34,6 @@ _FORMAT = 2
 _TAGGED_JOB = b'{"tagged": true, '
 # Release 0.10.0 appends this to the task of a job with tags.
 _TAGGED_TASK = " (for workers newer than 0.9.0)"
-_ENQUEUED = re.compile(rb', "enqueued": ([\d.]+)\}$')
-_DEPTH = re.compile(rb', "depth": (\d+), "enqueued": [\d.]+\}$')
 _JOB_TYPES = str, list, dict
 _ENCODER = json.JSONEncoder(ensure_ascii=False)
 
@@ -67,7 +58,7 @@ def encode_job(
     enqueued: float | None,
     depth: int = 0,
 ) -> tuple[bytes, list[JobReference]]:
-    """Return the value of a job's queue item, without rules, and the jobs among its arguments.
+    """Return the call of a job, and the jobs among its arguments.
 
     `depth` is the number of its ancestors. Raise `TypeError` or `ValueError` for an argument that cannot be stored.
     """
@@ -81,28 +72,9 @@ def encode_job(
     return _TAGGED_JOB + job[1:] if has_tags else job, jobs
 
 
-def encode_handler(
-    task: str, job: str, tries: int, reason: str, last_try: dict[str, Any], call: bytes
-) -> bytes:
-    """Return the value of a job that calls a handler. `call` is the value of the failed job, unless that is too large."""
-    fields = {"task": task, "rules": {"handles": job}, "args": [], "kwargs": {}, "format": _FORMAT}
-    failure = {"tries": tries, "reason": reason, "last_try": last_try, "call": call.decode() or None}
-    return to_json({**fields, "failure": failure, "enqueued": last_try["finished"]})
-
-
-def call_in(value: bytes) -> bytes:
-    """Return a job without its time and its last brace."""
-    return value.rpartition(b', "enqueued": ')[0] or value[:-1]
-
-
-def enqueued_in(value: bytes) -> float | None:
-    """Return when a job was enqueued; None if 0.10.0 or an earlier release did so."""
-    return float(match[1]) if (match := _ENQUEUED.search(value[-48:])) else None
-
-
-def depth_in(value: bytes) -> int:
-    """Return how many ancestors a job has."""
-    return int(match[1]) if (match := _DEPTH.search(value[-80:])) else 0
+def plain_call(call: bytes) -> dict[str, Any]:
+    """Return a call in JSON's types, without what differs between equal calls."""
+    return {name: value for name, value in json.loads(call).items() if name not in ("enqueued", "rules")}
 
 
 def handler_name(task: str) -> str:

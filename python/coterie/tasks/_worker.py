@@ -18,16 +18,14 @@ from coterie._base.system import signals, trees
 from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.client.cores import OUTAGES
 from coterie._cluster.connect.following_cores import ClusterReplacedError
-from coterie._cluster.recipes.queues.queues_sync import consumer_of
 from coterie._pool import cpus
 from coterie.exceptions import ConfigError, CoterieError, StoppedError, TaskError
 from coterie.tasks._counts import log_jobs_left
 from coterie.tasks._dispatching import Dispatcher, Supervision
 from coterie.tasks._plans import StartupPlan
 from coterie.tasks._processes import STOP_INTERVAL, JobProcess
-from coterie.tasks._results import INTERVAL
 from coterie.tasks._schedules import Scheduler
-from coterie.tasks._settling import Settler
+from coterie.tasks._settling import INTERVAL, Settler
 from coterie.tasks._simulated import SimulatedJobProcess
 from coterie.tasks._store import JobStore
 
@@ -68,7 +66,6 @@ class _Source:
         self.scheduler = Scheduler(store)
         self.queue = store.worker_queue()
         self.settler = Settler(store, self.queue, aborted)
-        consumer_of(self.queue).on_exhausted = self.settler.note_exhausted
         #: Why the latest process has not started; empty if it has.
         self.problem = "no process has started yet"
         self._lock = threading.Lock()
@@ -222,7 +219,6 @@ class Worker:
                             future.add_done_callback(self._note_end)
                     for source in self._sources:
                         self._announce(source.store)
-                        source.store.delete_parking_index()
                     while len(self._ends) < len(futures) and not (any(self._ends) or self._errors):
                         self._watch_jobs(INTERVAL if self._options.burst else self._make_jobs_due())
                     # Before the queues are closed, because the reasons depend on this worker's tasks and limits.

@@ -46,6 +46,7 @@ use super::member::Setting as _;
 use super::{member, simulated};
 use crate::errors;
 use crate::guard::ProcessBound;
+use crate::words::PythonValue;
 
 /// The compiled part of a client. Use `coterie.connect`.
 #[pyclass(frozen, module = "coterie._coterie")]
@@ -485,69 +486,16 @@ impl ClientCore {
         self.command(how, &command, convert::transaction)
     }
 
-    /// Add the items ``(name, value)`` to a queue. `shared` has their header, their ticket, and whether they have rules.
-    fn add_items(
-        &self,
-        queue: &Arg<'_>,
-        shared: &Arg<'_>,
-        items: Vec<(Arg<'_>, Arg<'_>)>,
-        how: CallMode<'_>,
-    ) -> PyResult<Py<PyAny>> {
-        let batch = convert::new_items(shared, &items)?.into();
-        self.command(how, &StoreCommand::AddItems { queue: text(queue)?, batch }, convert::transaction)
+    /// Send a `QueueCommand` for the queue with a prefix. Return the `QueueReply` and the revision.
+    fn change_queue(&self, queue: &Arg<'_>, command: &Arg<'_>, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
+        let command = StoreCommand::Queue { queue: text(queue)?, command: PythonValue::read(command)? };
+        self.command(how, &command, convert::queue_reply)
     }
 
-    /// Remove the items ``(name, revision, [(key, value, ttl)])`` of a queue, and take the next ones.
-    ///
-    /// Return whether each was removed, the taken and the exhausted entries, whether the consumer has expired,
-    /// ``(is_empty, due, awaits_end, obstacles)``, and the revision.
-    fn exchange_items(
-        &self,
-        queue: &Arg<'_>,
-        finishes: Vec<Arg<'_>>,
-        request: &Arg<'_>,
-        how: CallMode<'_>,
-    ) -> PyResult<Py<PyAny>> {
-        let command = StoreCommand::ExchangeItems {
-            queue: text(queue)?,
-            finishes: finishes.into_iter().map(|part| convert::finish(&part)).collect::<PyResult<_>>()?,
-            request: super::scheduler::take_request(request)?.into(),
-        };
-        self.command(how, &command, convert::work)
-    }
-
-    /// Return the counts of each task of a queue at the time `now`, in microseconds since 1970.
-    fn count_tasks(&self, queue: &Arg<'_>, now: u64, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
-        self.query(how, &StoreQuery::Tasks { queue: text(queue)?, now }, convert::tasks)
-    }
-
-    /// Return what depends on a job: ``(dependents, revivable, has_others, waits_for_itself)``.
-    fn job_links(&self, queue: &Arg<'_>, name: &Arg<'_>, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
-        self.query(how, &StoreQuery::Links { queue: text(queue)?, name: text(name)? }, convert::links)
-    }
-
-    /// Replace the header of an item that is unchanged since `revision`, or move it to the failed items. The
-    /// result has the same form as that of `transaction`.
-    fn return_item(
-        &self,
-        queue: &Arg<'_>,
-        name: &Arg<'_>,
-        revision: Revision,
-        header: &Arg<'_>,
-        has_failed: bool,
-        how: CallMode<'_>,
-    ) -> PyResult<Py<PyAny>> {
-        let queue = text(queue)?;
-        let name = text(name)?;
-        let header = bytes(header)?;
-        let command = StoreCommand::ReturnItem { queue, name, revision, header, has_failed };
-        self.command(how, &command, convert::transaction)
-    }
-
-    /// List the items of a consumer, without their values. The result has the same form as that of `range`.
-    fn held_items(&self, queue: &Arg<'_>, consumer: &Arg<'_>, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
-        let command = StoreCommand::HeldItems { queue: text(queue)?, consumer: text(consumer)? };
-        self.command(how, &command, convert::range)
+    /// Send a `QueueQuery` for the queue with a prefix. Return the answer and the revision.
+    fn read_queue(&self, queue: &Arg<'_>, query: &Arg<'_>, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
+        let query = StoreQuery::Queue { queue: text(queue)?, query: PythonValue::read(query)? };
+        self.query(how, &query, convert::queue_answer)
     }
 
     /// Return the entry of a lock's holder, or None.

@@ -25,3 +25,11 @@ pub(crate) fn rate_decide(
     let fields = (decision.allowed, decision.remaining, decision.retry_after, decision.reset_after);
     Ok((fields, state.map(|state| (state.value, state.expires_at))))
 }
+
+/// Return a value without a unit that has passed `age` milliseconds before `now`; None if it counts no longer.
+#[shielded]
+#[pyfunction]
+pub(crate) fn rate_refund(stored: &[u8], limit: (u64, u64, bool), age: u64, now: u64) -> Option<Vec<u8>> {
+    let (n, per, fixed_window) = limit;
+    RateLimit { n, per, fixed_window }.refund(stored, age, now)
+}

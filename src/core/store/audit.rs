@@ -216,6 +216,7 @@ fn first_key(command: &StoreCommand) -> Option<&bytes::Bytes> {
         | StoreCommand::ReturnItem { queue: key, .. }
         | StoreCommand::HeldItems { queue: key, .. }
         | StoreCommand::AddItems { queue: key, .. }
+        | StoreCommand::Queue { queue: key, .. }
         | StoreCommand::ExchangeItems { queue: key, .. }
         | StoreCommand::Acquire { name: key, .. }
         | StoreCommand::AcquireFor { name: key, .. } => Some(key),

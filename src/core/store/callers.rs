@@ -175,7 +175,9 @@ impl Store {
         let checked = match query {
             StoreQuery::Range(range) => check_range(user, range),
             StoreQuery::Holder(name) => require(user.sees_queue(name), Right::Read, name),
-            StoreQuery::Tasks { queue, .. } | StoreQuery::Links { queue, .. } => {
+            StoreQuery::Tasks { queue, .. }
+            | StoreQuery::Links { queue, .. }
+            | StoreQuery::Queue { queue, .. } => {
                 require(user.read.cover(&KeyRange::prefix(queue.clone())), Right::Read, queue)
             }
             StoreQuery::RateLimit { key, .. } => check_reading(user, &KeyRange::One(key.clone())),
@@ -252,6 +254,7 @@ impl Store {
             | StoreCommand::ReturnItem { queue, .. }
             | StoreCommand::HeldItems { queue, .. }
             | StoreCommand::AddItems { queue, .. }
+            | StoreCommand::Queue { queue, .. }
             | StoreCommand::ExchangeItems { queue, .. } => {
                 check_change(user, &KeyRange::prefix(queue.clone()), true)
             }

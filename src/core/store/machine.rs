@@ -1,16 +1,17 @@
 //! The store: executes commands and answers queries.
 
 mod claims;
-mod jobs;
+mod exchange;
 mod keys;
 mod migration;
+mod queues;
 mod reads;
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-pub use jobs::BATCH_ITEMS_MAX;
+pub use exchange::BATCH_ITEMS_MAX;
 
 use super::audit::AuditTrail;
 use super::callers::{CallerHeader, ServedUser};
@@ -54,8 +55,10 @@ pub struct Store {
     /// The indexes of the work queues, by key prefix. An index is built when a consumer first uses the queue, and
     /// is dropped when the queue has no items left.
     work: BTreeMap<Box<[u8]>, WorkIndex>,
-    /// The schedulers of the queues, by prefix. They are built and dropped in the same way.
+    /// The schedulers of the queues, by prefix. Each exists from the queue's first item on.
     schedulers: BTreeMap<Box<[u8]>, Box<WorkScheduler>>,
+    /// The queue whose scheduler already has the changes of the current command.
+    scheduled_queue: Option<Bytes>,
     pub(super) woken: Vec<(CommandTicket, StoreAnswer)>,
     pub(super) watched: Vec<(WatchToken, StoreAnswer)>,
     /// The keys that the current command has changed.
@@ -93,6 +96,7 @@ impl Store {
             lease_changes: Vec::new(),
             work: BTreeMap::new(),
             schedulers: BTreeMap::new(),
+            scheduled_queue: None,
             woken: Vec::new(),
             watched: Vec::new(),
             changed_keys: Vec::new(),
@@ -328,6 +332,7 @@ impl Store {
             StoreCommand::ExchangeItems { queue, finishes, request } => {
                 self.exchange_items(queue, finishes, request)
             }
+            StoreCommand::Queue { queue, command } => self.change_queue(queue, command),
             StoreCommand::TimeToLive(key) => Ok(self.time_to_live(key)),
             StoreCommand::RateLimit { key, limit, cost } => self.limit_rate(key, *limit, *cost),
             // This arm is never reached, because `execute_as` splits a batch into single puts.
@@ -353,6 +358,13 @@ impl Store {
             Ok(ref query @ StoreQuery::Links { ref queue, ref name }) if self.deny_query(query).is_none() => {
                 let links = self.job_links(queue, name);
                 Deferrable::Now(self.answer(Ok(CommandOutcome::Links(links))))
+            }
+            Ok(ref whole @ StoreQuery::Queue { ref queue, ref query })
+                if self.deny_query(whole).is_none() =>
+            {
+                let reply =
+                    self.with_scheduler(queue, |store, scheduler| store.read_queue(queue, query, scheduler));
+                Deferrable::Now(self.answer(reply))
             }
             Ok(query) => Deferrable::Now(self.query(&query)),
             Err(_) => malformed(self),
@@ -382,6 +394,9 @@ impl Store {
             }
             StoreQuery::Links { queue, name } => {
                 Ok(CommandOutcome::Links(self.new_scheduler(queue).links_of(name)))
+            }
+            StoreQuery::Queue { queue, query } => {
+                self.read_queue(queue, query, &mut self.new_scheduler(queue))
             }
             StoreQuery::RateLimit { key, limit, cost, now } => self.preview_rate(key, *limit, *cost, *now),
             StoreQuery::Identity => Ok(CommandOutcome::Identity(self.identity)),

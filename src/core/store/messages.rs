@@ -6,7 +6,7 @@ use bytes::Bytes;
 use coterie_macros::Wire;
 
 use super::scheduler::{Finish, JobLinks, NewItems, TakeRequest, TaskCounts, WorkBatch};
-use super::{RateDecision, RateError, RateLimit, Right};
+use super::{QueueAnswer, QueueCommand, QueueQuery, QueueReply, RateDecision, RateError, RateLimit, Right};
 use crate::base::wire::{Decode, Encode, Malformed, WireReader};
 use crate::state::{LeaseId, LeaseTerms, Milliseconds, Revision};
 
@@ -417,7 +417,7 @@ pub enum StoreCommand {
     /// Removes the items of a queue that are done, and then takes the next ones that may start, all in one revision.
     /// It replaces [`StoreCommand::TakeItem`]. Answered with [`CommandOutcome::Work`]. Only the values that are kept
     /// need room in the store. Refused as malformed if the semantics version is below
-    /// [`SCHEDULER_FROM`](super::SCHEDULER_FROM).
+    /// [`SCHEDULER_FROM`](super::SCHEDULER_FROM). From [`JOBS_FROM`](super::JOBS_FROM) on, workers cannot take with it.
     #[tag(20)]
     ExchangeItems {
         /// The prefix of all keys of the queue.
@@ -436,6 +436,16 @@ pub enum StoreCommand {
         queue: Bytes,
         /// The items.
         batch: Box<NewItems>,
+    },
+    /// Changes the jobs or items of a queue, in one revision. It replaces all other commands of queues. Answered with
+    /// [`CommandOutcome::Queue`]. Refused as malformed if the semantics version is below
+    /// [`JOBS_FROM`](super::JOBS_FROM).
+    #[tag(22)]
+    Queue {
+        /// The prefix of all keys of the queue.
+        queue: Bytes,
+        /// The change.
+        command: Box<QueueCommand>,
     },
 }
 
@@ -538,6 +548,15 @@ pub enum StoreQuery {
         cost: u64,
         /// The time of the members' wall clocks, or 0. The log's own time stands still while nothing is written.
         now: Milliseconds,
+    },
+    /// Asks about the jobs or items of a queue. Answered with [`CommandOutcome::QueueAnswer`]. Refused as malformed if
+    /// the semantics version is below [`JOBS_FROM`](super::JOBS_FROM).
+    #[tag(13)]
+    Queue {
+        /// The prefix of all keys of the queue.
+        queue: Bytes,
+        /// The question.
+        query: Box<QueueQuery>,
     },
 }
 
@@ -830,6 +849,16 @@ pub enum CommandOutcome {
     /// What depends on a job.
     #[tag(27)]
     Links(JobLinks),
+    /// What a command has done to a queue.
+    #[tag(28)]
+    Queue(Box<QueueReply>),
+    /// The answer to a question about a queue.
+    #[tag(29)]
+    QueueAnswer(Box<QueueAnswer>),
+    /// A worker of 0.11.0 has asked for jobs, and nothing changed. Members convert this outcome into an error that the
+    /// worker logs.
+    #[tag(30)]
+    OutdatedWorker,
 }
 
 /// Why a put of a batch has changed nothing.
@@ -1010,6 +1039,7 @@ impl StoreCommand {
             }
             Self::RateLimit { .. } => semantics < super::RATE_LIMITS_FROM,
             Self::ExchangeItems { .. } | Self::AddItems { .. } => semantics < super::SCHEDULER_FROM,
+            Self::Queue { .. } => semantics < super::JOBS_FROM,
             Self::PutMany(_) => semantics < super::BATCHES_FROM,
             _ => false,
         }
@@ -1042,6 +1072,7 @@ impl StoreCommand {
         match command {
             [19, ..] => Some(super::RATE_LIMITS_FROM),
             [20, ..] => Some(super::SCHEDULER_FROM),
+            [22, ..] => Some(super::JOBS_FROM),
             _ => None,
         }
     }
@@ -1162,11 +1193,12 @@ impl Put {
 }
 
 impl StoreAnswer {
-    /// Decodes an answer only if it may hold a denial: [`CommandOutcome::Denied`] or [`CommandOutcome::Batch`].
+    /// Decodes an answer only if it may hold a denial: [`CommandOutcome::Denied`], [`CommandOutcome::Batch`] or
+    /// [`CommandOutcome::OutdatedWorker`].
     #[inline]
     pub fn with_denials(answer: &Bytes) -> Option<Self> {
         // The reply's tag comes right after the revision.
-        answer.get(size_of::<Revision>()).filter(|tag| matches!(tag, 17 | 19))?;
+        answer.get(size_of::<Revision>()).filter(|tag| matches!(tag, 17 | 19 | 30))?;
         Self::from_bytes(answer.clone(), super::VERSION).ok()
     }
 

@@ -66,6 +66,7 @@ mod log_clock;
 mod machine;
 mod messages;
 mod order;
+mod queue;
 mod quota;
 mod rate;
 mod rate_keys;
@@ -96,6 +97,9 @@ pub const BATCHES_FROM: u16 = 7;
 /// The first semantics version that supports [`StoreCommand::ExchangeItems`], and items in lines.
 pub const SCHEDULER_FROM: u16 = 11;
 
+/// The first semantics version that supports [`StoreCommand::Queue`] and [`StoreQuery::Queue`].
+pub const JOBS_FROM: u16 = 12;
+
 /// The result of a command or a query that the store may refuse.
 type Refusable<T = CommandOutcome> = Result<T, StoreRefusal>;
 
@@ -115,6 +119,13 @@ pub use messages::{
     ItemRequest, KeyEntry, KeyEvent, KeyRange, LockKind, OperationOutcome, Put, PutFailure, PutLease,
     RangeQuery, ReadAt, Sort, SortDirection, StoreAnswer, StoreCommand, StoreOperation, StoreQuery,
     StoreRefusal, StoreStatus, WatchQuery, WatchToken, WorkOffer, lock_key,
+};
+pub use queue::{
+    Circumstances, EarlierChild, EndResult, Enqueue, Fetched, JobDetails, JobState, JobStatus, Leftover,
+    Mark, Missing, NewJob, Notice, NoticeKind, Offer, Parent, Plan, QueueAction, QueueAnswer, QueueCommand,
+    QueueCopy, QueueQuery, QueueRefusal, QueueReply, QueueSize, Retention, Room, Run, Scan, StoredKey, Take,
+    TakenJob, TaskProfile, Timestamp, TryEnd, TryOutcome, Unstorable, WorkerProfile, consumer_keys,
+    last_changes, watched_prefix,
 };
 pub use rate::{RateDecision, RateError, RateLimit, RateState};
 pub use roles::{ROLES_KEY, Right};

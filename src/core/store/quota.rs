@@ -2,12 +2,17 @@
 
 use super::leases::LEASE_WEIGHT;
 use super::{
-    CommandOutcome, DEADLINES_FROM, HistoryExcess, KeyRange, LOGGED_QUOTA_FROM, Refusable, Revision, Store,
-    StoreRefusal,
+    CommandOutcome, DEADLINES_FROM, HistoryExcess, KeyRange, LOGGED_QUOTA_FROM, Refusable, Revision, Room,
+    Store, StoreRefusal,
 };
 
 /// Past versions may use at most `quota / HISTORY_PART` bytes.
 const HISTORY_PART: u64 = 8;
+
+/// They may also use only `1 / FREE_PART` of the space that the present keys leave, unless that is less than
+/// `quota / HISTORY_PART_MIN`. So the history of a backlog of jobs leaves room for locks.
+const FREE_PART: u64 = 4;
+const HISTORY_PART_MIN: u64 = 256;
 
 /// A full store needs room for the largest command to recover, but at most `quota / RECOVERY_PART` bytes.
 const RECOVERY_PART: u64 = 16;
@@ -31,6 +36,14 @@ impl Store {
     /// Whether a key in this range exists. Unlike a query, this also sees the queues of locks.
     pub fn has_key_in(&self, keys: &KeyRange) -> bool {
         self.history.present(keys).next().is_some()
+    }
+
+    /// Returns the space that jobs may count on. History counts only if it takes more than half of what is left.
+    pub(super) fn room(&self) -> Room {
+        let quota = self.limits.quota;
+        let free = i64::try_from(quota).unwrap_or(i64::MAX) - self.bytes() as i64;
+        let free = free.saturating_add(free.clamp(0, self.past_bytes() as i64));
+        Room { quota, free: if self.alarm { free.min(0) } else { free } }
     }
 
     /// Checks that `bytes` more bytes fit within the quota. If they do not, sets the alarm and returns a refusal.
@@ -109,7 +122,8 @@ impl Store {
     fn excess_above(&self, history_bytes: u64) -> Option<HistoryExcess> {
         let quota = self.limits.quota;
         let past = self.past_bytes();
-        let allowed = history_bytes.min(quota / HISTORY_PART);
+        let spare = quota.saturating_sub(self.bytes() - past) / FREE_PART;
+        let allowed = history_bytes.min(spare.clamp(quota / HISTORY_PART_MIN, quota / HISTORY_PART));
         let bound = if self.alarm && self.is_full_of_history() { 0 } else { allowed };
         // In semantics version 1, the store compacts itself after a fixed number of revisions.
         if self.semantics() == 1 || past <= bound {

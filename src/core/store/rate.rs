@@ -106,6 +106,19 @@ impl RateLimit {
         Ok((decision, state))
     }
 
+    /// Takes back a unit that has passed `age` before `now`, and returns the new state. `None` if nothing changes.
+    pub fn refund(self, stored: &[u8], age: Milliseconds, now: Milliseconds) -> Option<Vec<u8>> {
+        let mut batches = decode(stored).filter(|_| age < self.per)?;
+        batches.retain(|batch| batch.end > now);
+        // If its own batch is missed, an earlier unit goes. That one then counts for longer, which is safe.
+        let end = now.saturating_add(self.per - age).saturating_add(self.per / SLOTS + 1);
+        let at = batches.iter().rposition(|batch| batch.end <= end).unwrap_or(0);
+        let batch = batches.get_mut(at)?;
+        batch.units = batch.units.saturating_sub(1);
+        batches.retain(|batch| batch.units > 0);
+        Some(encode(&batches))
+    }
+
     /// Adds units that pass at the time `now`, and returns when they stop counting.
     fn record(self, batches: &mut Vec<Batch>, units: u64, now: Milliseconds) -> Milliseconds {
         // `now` is rounded down, so a unit may have passed almost a millisecond later.

@@ -126,6 +126,17 @@ impl Store {
         self.set(key, &write.value, deadline);
     }
 
+    /// Takes back units that have passed some time ago.
+    pub(super) fn refund_rate(&mut self, key: &[u8], limit: RateLimit, ages: &[Milliseconds]) {
+        let Some(slot) = self.history.get(key) else { return };
+        let Some(value) = RateValue::decode(slot.latest.value()) else { return };
+        let now = value.time_at_deadline.saturating_sub(self.time_left(key, value));
+        let refund = |state: Vec<u8>, age: &Milliseconds| limit.refund(&state, *age, now).unwrap_or(state);
+        let state = ages.iter().fold(value.state.to_vec(), refund);
+        let (value, deadline) = (RateValue { state: &state, ..value }.encode(), slot.latest.lease());
+        self.set(key, &value, deadline);
+    }
+
     /// Gives an overdue key a later deadline, if it is a rate limit's and only leaps have made it overdue. Returns
     /// whether it did.
     pub(super) fn postpone_after_leaps(&mut self, key_id: KeyId) -> bool {

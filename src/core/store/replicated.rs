@@ -4,8 +4,8 @@ use bytes::Bytes;
 
 use super::callers::CallerHeader;
 use super::{
-    ClockLeap, DEADLINES_FROM, Deferrable, HistoryExcess, LeaseChange, LeaseId, Milliseconds, Revision,
-    SEMANTICS, Store, StoreQuery,
+    ClockLeap, DEADLINES_FROM, Deferrable, HistoryExcess, JOBS_FROM, LeaseChange, LeaseId, Milliseconds,
+    Revision, SEMANTICS, Store, StoreQuery,
 };
 use crate::base::wire::{Decode, Encode, Malformed};
 use crate::raft::Index;
@@ -105,6 +105,9 @@ impl StateMachine for Store {
                 // From version 2 on, the leader compacts the history based on its age and size.
                 self.limits.revisions_max = 0;
                 self.move_contenders(semantics);
+            }
+            if self.semantics() < JOBS_FROM && semantics >= JOBS_FROM {
+                self.start_cascades();
             }
             self.locks.semantics = semantics;
         }

@@ -259,6 +259,7 @@ impl Store {
         // The snapshot does not store the roles or each lease's keys separately. Both are derived from the history.
         store.read_roles();
         store.link_leases(input)?;
+        store.build_schedulers();
         if !mutant!(store, RestartForgetsTheQueue) {
             store.link_waits(waits, input)?;
         }

@@ -42,6 +42,8 @@ pub(super) struct ItemRecord<'a> {
     pub(super) priority: i64,
     /// When the item is due, in microseconds since 1970.
     pub(super) due: u64,
+    /// The same as it is stored, in seconds. It is negative while a job runs.
+    pub(super) seconds: f64,
     pub(super) tries: u32,
     pub(super) consumer: &'a str,
     /// The line feed that ends the first line, followed by the item's bytes.
@@ -92,10 +94,10 @@ impl<'a> ItemRecord<'a> {
         let (start, end) = std::str::from_utf8(line).ok()?.split_once(r#", "tries": "#)?;
         let (priority, due) = start.strip_prefix(r#"{"priority": "#)?.split_once(r#", "due": "#)?;
         let (tries, consumer) = end.strip_suffix(r#""}"#)?.split_once(r#", "consumer": ""#)?;
-        let due = microseconds(due.parse().ok()?);
+        let seconds = due.parse().ok()?;
         let priority = parse_priority(priority)?;
         let tries = tries.parse().ok()?;
-        Some(Self { start, priority, due, tries, consumer, rest })
+        Some(Self { start, priority, due: microseconds(seconds), seconds, tries, consumer, rest })
     }
 
     /// Returns the item's new value when `consumer` takes it, with one more attempt counted.

@@ -338,6 +338,7 @@ impl ClientInner {
             StoreQuery::Watch(_)
                 | StoreQuery::Tasks { .. }
                 | StoreQuery::Links { .. }
+                | StoreQuery::Queue { .. }
                 | StoreQuery::RateLimit { .. }
         ) || self.is_closed()
         {

@@ -19,7 +19,7 @@ from coterie.tasks import Postpone, Tasks, current_job
 from coterie.tasks._running import Outcome
 from coterie.tasks._schedules import Scheduler
 from coterie.tasks._settling import Settler
-from support.cluster.choosers import any_chooser_fixture  # noqa: F401 - a fixture
+from support.cluster.runners import any_runner_fixture  # noqa: F401 - a fixture
 from support.programs import read_program
 from support.tasks.graphs import Graphs, check_random_graph, ends_of, keys_left
 from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
@@ -33,7 +33,7 @@ def client():
 
 
 @pytest.fixture
-def tasks(any_chooser, client):  # noqa: ARG001 - needed for its effect
+def tasks(any_runner, client):  # noqa: ARG001 - needed for its effect
     return Tasks("shop", client)
 
 

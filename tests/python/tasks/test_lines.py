@@ -16,7 +16,7 @@ import coterie.testing
 from coterie._cluster.recipes.queues.workers import BatchTaker
 from coterie.tasks import Postpone, Tasks, current_job
 from coterie.tasks._settling import Settler
-from support.cluster.choosers import any_chooser_fixture  # noqa: F401 - a fixture
+from support.cluster.runners import any_runner_fixture  # noqa: F401 - a fixture
 from support.cluster.quota import fill_store, make_room
 from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
 from support.waiting import TIMEOUT, eventually
@@ -25,7 +25,7 @@ calm = coterie.testing.actors(seeds=3, faults=[], shrink=0)
 
 
 @pytest.fixture
-def tasks(any_chooser):  # noqa: ARG001 - needed for its effect
+def tasks(any_runner):  # noqa: ARG001 - needed for its effect
     with coterie.connect("memory:", timeout=30) as client:
         yield Tasks("shop", client, retry_delays=[0])
 
@@ -163,7 +163,7 @@ def test_a_copy_that_is_behind_a_take_of_the_members_takes_nothing(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("any_chooser")
+@pytest.mark.usefixtures("any_runner")
 def test_a_worker_that_starts_in_a_full_store_says_so_and_goes_on_when_there_is_room(tmp_path, caplog):
     with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path, quota=200_000) as member:
         tasks = Tasks("shop", member)
@@ -208,7 +208,7 @@ def test_a_drain_of_a_real_store_keeps_lines_and_pauses(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("any_chooser")
+@pytest.mark.usefixtures("any_runner")
 def test_simulated_workers_keep_lines_and_concurrency_and_are_woken_by_ends_and_resumes():
     tasks = Tasks("shop")
     running, order, peaks = Counter(), defaultdict(list), Counter()

@@ -8,13 +8,13 @@ import pytest
 
 import coterie
 from coterie.tasks import Tasks, current_job
-from support.cluster.choosers import any_chooser_fixture  # noqa: F401 - a fixture
+from support.cluster.runners import any_runner_fixture  # noqa: F401 - a fixture
 from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
 from support.waiting import TIMEOUT
 
 
 @pytest.fixture
-def tasks(any_chooser):  # noqa: ARG001 - needed for its effect
+def tasks(any_runner):  # noqa: ARG001 - needed for its effect
     with coterie.connect("memory:", timeout=30) as client:
         yield Tasks("shop", client)
 

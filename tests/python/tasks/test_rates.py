@@ -9,7 +9,7 @@ import pytest
 import coterie
 import coterie.testing
 from coterie.tasks import Tasks, current_job
-from support.cluster.choosers import any_chooser_fixture  # noqa: F401 - a fixture
+from support.cluster.runners import any_runner_fixture  # noqa: F401 - a fixture
 from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
 from support.waiting import TIMEOUT
 
@@ -17,7 +17,7 @@ calm = coterie.testing.actors(seeds=[0], faults=[], shrink=0)
 
 
 @pytest.fixture
-def tasks(any_chooser):  # noqa: ARG001 - needed for its effect
+def tasks(any_runner):  # noqa: ARG001 - needed for its effect
     with coterie.connect("memory:", timeout=30) as client:
         yield Tasks("shop", client)
 
@@ -142,7 +142,7 @@ def test_jobs_start_at_the_rate_in_the_order_of_the_queue_and_canceled_ones_leav
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("any_chooser")
+@pytest.mark.usefixtures("any_runner")
 def test_workers_that_compete_for_jobs_waste_no_turn():
     tasks = Tasks("shop")
     call = tasks.task(abs, rate=6, per=600)

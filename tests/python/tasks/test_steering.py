@@ -13,14 +13,14 @@ import coterie
 from coterie.tasks import Fail, Postpone, Tasks, current_job
 from coterie.tasks._running import Outcome
 from coterie.tasks._settling import Settler
-from support.cluster.choosers import any_chooser_fixture  # noqa: F401 - a fixture
+from support.cluster.runners import any_runner_fixture  # noqa: F401 - a fixture
 from support.tasks.graphs import keys_left
 from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
 from support.waiting import TIMEOUT, eventually
 
 
 @pytest.fixture
-def tasks(any_chooser):  # noqa: ARG001 - needed for its effect
+def tasks(any_runner):  # noqa: ARG001 - needed for its effect
     with coterie.connect("memory:", timeout=30) as client:
         yield Tasks("shop", client)
 

@@ -24,7 +24,7 @@ from coterie.tasks import Postpone, Tasks
 from coterie.tasks._running import Outcome
 from coterie.tasks._schedules import Scheduler
 from coterie.tasks._settling import Settler
-from support.cluster.choosers import any_chooser_fixture  # noqa: F401 - a fixture
+from support.cluster.runners import any_runner_fixture  # noqa: F401 - a fixture
 from support.consoles import OWN_GROUP, signal_group
 from support.programs import read_program
 from support.systems import IS_WINDOWS, skip_on_windows
@@ -192,7 +192,7 @@ def test_all_workers_together_enqueue_one_job_in_each_period(
             tasks.client.kv.delete(prefix=tasks.queue._keys.items)
 
 
-@pytest.mark.usefixtures("any_chooser")
+@pytest.mark.usefixtures("any_runner")
 def test_a_queue_counts_its_items(tmp_path: Path) -> None:
     with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path) as member:
         jobs = member.queue("jobs", tries=1)

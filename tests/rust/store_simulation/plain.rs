@@ -190,6 +190,7 @@ impl Plain {
             StoreQuery::Status
             | StoreQuery::Tasks { .. }
             | StoreQuery::Links { .. }
+            | StoreQuery::Queue { .. }
             | StoreQuery::RateLimit { .. } => Err(StoreRefusal::Malformed),
         };
         StoreAnswer { revision: self.revision, reply: reply.unwrap_or_else(CommandOutcome::Refused) }
@@ -321,6 +322,7 @@ impl Plain {
             StoreCommand::Claim { .. }
             | StoreCommand::TakeItem { .. }
             | StoreCommand::AddItems { .. }
+            | StoreCommand::Queue { .. }
             | StoreCommand::ExchangeItems { .. }
             | StoreCommand::ReturnItem { .. }
             | StoreCommand::HeldItems { .. } => unreachable!("the model of claims is in test_claims.py"),

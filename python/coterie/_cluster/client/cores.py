@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Sequence
-from typing import Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from coterie._cluster.client.values import (
     Key,
@@ -22,6 +22,9 @@ from coterie._cluster.client.values import (
 )
 from coterie.exceptions import OverloadedError, RequestError, UnavailableError, UnknownOutcomeError
 
+if TYPE_CHECKING:
+    from coterie._cluster.recipes.queues.messages import QueueCommand, QueueQuery, QueueReply
+
 #: A condition of a transaction: the property, the operator, the key, whether the key is a prefix, and the expected value.
 Compare = tuple[str, str, Key, bool, Value | int]
 #: A transaction step: ``("put", key, value)``, ``("get", key, is_prefix)`` or ``("delete", key, is_prefix)``.
@@ -33,19 +36,6 @@ Step = PlainStep | tuple[str, Key, Value, float]
 TransactionReply = tuple[bool, list[Any], int]
 #: The entries, whether there are more, the total number of keys in the range, and the revision.
 RangeReply = tuple[list[RawEntry], bool, int, int]
-#: A consumer's request for items of a work queue. It mirrors `TakeRequest` in `store/scheduler/messages.rs`.
-TakeRequest = tuple[str, int, int, int, int, bool, bool, bytes]
-#: An item that is done: its name, its revision, and the keys to store, each with its value and its lifetime.
-Finish = tuple[bytes, int, Sequence[tuple[str, bytes, float]]]
-#: What holds for the items that were not taken: the last four fields of `WorkBatch` in the same file.
-Remainder = tuple[bool, int | None, bool, dict[str, str]]
-#: The first four fields of `WorkBatch`, the others, and the revision.
-ExchangeReply = tuple[list[bool], list[RawEntry], list[RawEntry], bool, Remainder, int]
-#: The fields of `TaskCounts` in the same file: the task, ``(ready, in_line, blocked, delayed, refused)``, the obstacle,
-#: the running and the failed items, the oldest time, and a refusal.
-CountsRow = tuple[str, tuple[int, int, int, int, int], str | None, int, int, int | None, str]
-#: The fields of `JobLinks` in the same file.
-LinksRow = tuple[list[str], list[str], bool, bool]
 
 #: The arguments of the smallest range request. Its reply contains the current revision.
 PRESENT = ("", None, True, 1, False, True, False, None)
@@ -244,34 +234,11 @@ class Core(Protocol):
 
     # Work queues
 
-    def add_items(
-        self,
-        queue: Key,
-        shared: tuple[bytes, bytes, bool],
-        items: Sequence[tuple[bytes, bytes]],
-        timeout: float,
-        /,
-    ) -> TransactionReply:
-        """Add items by name and value. `shared` has their header, their ticket, and whether they have rules."""
+    def change_queue(self, queue: Key, command: QueueCommand, timeout: float, /) -> tuple[QueueReply, int]:
+        """Run a command of the queue with a prefix. Return its reply and the revision. Only members have this request."""
 
-    def exchange_items(
-        self, queue: Key, finishes: Sequence[Finish], request: TakeRequest, timeout: float, /
-    ) -> ExchangeReply:
-        """Remove items that are done, and take the next ones."""
-
-    def count_tasks(self, queue: Key, now: int, timeout: float, /) -> list[CountsRow]:
-        """Return the counts of each task of a queue at a time, in microseconds since 1970."""
-
-    def job_links(self, queue: Key, name: Key, timeout: float, /) -> LinksRow:
-        """Return what depends on a job of a queue."""
-
-    def return_item(
-        self, queue: Key, name: Key, revision: int, header: bytes, has_failed: bool, timeout: float, /
-    ) -> TransactionReply:
-        """Replace the header of an item that is unchanged since `revision`, or move the item to the failures."""
-
-    def held_items(self, queue: Key, consumer: str, timeout: float, /) -> RangeReply:
-        """List the items of a consumer, without their values."""
+    def read_queue(self, queue: Key, query: QueueQuery, timeout: float, /) -> tuple[Any, int]:
+        """Return the answer to a query of the queue with a prefix, and the revision. Only members have this request."""
 
     # Administration
 

@@ -36,7 +36,7 @@ _CHANGES = (
     "delete",
     "compare_and_swap",
     "transaction",
-    "add_items",
+    "change_queue",
 )
 
 
@@ -70,12 +70,8 @@ class _Requests:
     compact = _Request(cores.Core.compact)
     revoke = _Request(cores.Core.revoke)
     holder = _Request(cores.Core.holder)
-    add_items = _Request(cores.Core.add_items)
-    exchange_items = _Request(cores.Core.exchange_items)
-    count_tasks = _Request(cores.Core.count_tasks)
-    job_links = _Request(cores.Core.job_links)
-    return_item = _Request(cores.Core.return_item)
-    held_items = _Request(cores.Core.held_items)
+    change_queue = _Request(cores.Core.change_queue)
+    read_queue = _Request(cores.Core.read_queue)
     ping = _Request(cores.Core.ping)
     member_status = _Request(cores.Core.member_status)
     store_status = _Request(cores.Core.store_status)

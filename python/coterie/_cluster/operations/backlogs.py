@@ -1,4 +1,4 @@
-"""Finds the due jobs that no worker can run, for `coterie doctor` and the dashboard."""
+"""Finds the due jobs that no worker can run, and failures that fill the store, for `coterie doctor` and the dashboard."""
 
 from __future__ import annotations
 
@@ -7,12 +7,14 @@ from collections.abc import Iterator
 from typing import NamedTuple
 from urllib.parse import unquote
 
-from coterie._cluster.client.cores import Core
+from coterie._cluster.client.contexts_sync import Context
+from coterie._cluster.client.cores import Capabilities, Core
 from coterie._cluster.client.keys import prefix_end
-from coterie._cluster.client.keyvalue_sync import KeyValue
+from coterie._cluster.client.mapping import KeyValue
 from coterie._cluster.operations.commands import JobCommands
 from coterie._cluster.operations.doctor import Finding
-from coterie._cluster.recipes.queues.backlog import Layout
+from coterie._cluster.recipes.queues.machines_sync import QueueMachine
+from coterie._cluster.recipes.queues.new_items import queue_prefix
 from coterie._cluster.recipes.queues.survey import Consumer, QueueSurvey, TaskCounts
 from coterie.exceptions import AuthError
 
@@ -24,10 +26,11 @@ RESTART_TIME = 10.0
 _QUEUES = b"coterie/queue/"
 # The number of keys that one request reads to find the next queues.
 _PAGE = 32
-# The least timeout of a survey, in seconds. The first count of a long queue may have to wait for its index.
-_INDEX_TIMEOUT = 10.0
-# Seconds for which a queue is read if the members have no index of it.
-_SCAN_MAX = 0.5
+#: Seconds for which a queue is read if the members are in an older format.
+SCAN_MAX = 0.5
+# The part of the quota that the failures of one queue may take without a finding.
+_FAILURES_SHARE = 1 / 4
+_MEMBERS = Capabilities("coterie", has_leases=True, has_members=True)
 # The most tasks, and the most characters of a name, in a finding.
 _TASKS_MAX = 3
 _NAME_MAX = 200
@@ -44,11 +47,12 @@ class QueueState(NamedTuple):
     @classmethod
     def read(cls, core: Core, name: str, timeout: float) -> QueueState:
         """Ask the members. That takes two requests, however long the queue is."""
-        survey = QueueSurvey(core, Layout(name), max(timeout, _INDEX_TIMEOUT))
+        context = Context(core, KeyValue(core, timeout), timeout, _MEMBERS, None)
+        survey = QueueSurvey(QueueMachine(context, queue_prefix(name)))
         tasks = consumers = None
         with contextlib.suppress(*UNREADABLE):
             consumers = survey.consumers
-            tasks = survey.count_tasks(_SCAN_MAX)
+            tasks = survey.count_tasks(SCAN_MAX)
         return cls(name, survey, tasks, consumers)
 
 
@@ -98,6 +102,23 @@ def diagnose_queue(queue: QueueState, commands: JobCommands) -> Iterator[Finding
             yield Finding(
                 "paused task", None, text, commands.jobs(queue.name, "--resume", task=task), queue.name
             )
+    yield from _diagnose_failures(queue, commands)
+
+
+def _diagnose_failures(queue: QueueState, commands: JobCommands) -> Iterator[Finding]:
+    failed = {task: counts.failed for task, counts in (queue.tasks or {}).items() if counts.failed}
+    if (
+        not failed
+        or (size := queue.survey.size()).quota is None
+        or size.failed_bytes < size.quota * _FAILURES_SHARE
+    ):
+        return
+    task = max(failed, key=failed.__getitem__)
+    text = (
+        f"the {size.failed:,} failures of the queue {_quoted(queue.name)} take about "
+        f"{size.failed_bytes / size.quota:.0%} of the store's quota. They stay until you retry or discard them"
+    )
+    yield Finding("many failures", None, text, commands.jobs(queue.name, "--discard", task=task), queue.name)
 
 
 def _due(count: int) -> str:

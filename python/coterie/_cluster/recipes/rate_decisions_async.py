@@ -63,6 +63,14 @@ async def decide(
     return cast("RateDecision", await _SwappingLine.join(context, key, Caller(key, rate, cost)))
 
 
+async def give_back(context: Context, key: str, rate: Rate, age: float) -> None:
+    """Take back a unit that has passed `age` seconds ago. Members do that only within the commands of a queue."""
+    while not context.capabilities.has_members and (entry := await context.kv.entry(key)) is not None:
+        value = _coterie.rate_refund(entry.value, rate, int(1000 * age), time.time_ns() // 1_000_000)
+        if value is None or await context.kv.compare_and_swap(key, entry, value, ttl=rate.per / 1000):
+            return
+
+
 class _SwappingLine(Line):
     """Decides for all its callers with one compare-and-swap."""
 

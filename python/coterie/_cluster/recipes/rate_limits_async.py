@@ -19,7 +19,7 @@ from coterie._cluster.client.contexts_async import BaseClient, context_of
 from coterie._cluster.client.holds import checked_ttl
 from coterie._cluster.client.locks_async import decorated
 from coterie._cluster.recipes.copies import Uncopied
-from coterie._cluster.recipes.rate_decisions_async import check_backend, decide as decide, look  # noqa: PLC0414 - the scheduler imports it from here
+from coterie._cluster.recipes.rate_decisions_async import check_backend, decide, look
 from coterie._cluster.recipes.rate_lines_async import Caller
 from coterie._cluster.recipes.rate_waiters_async import WaitingLine
 from coterie._cluster.recipes.rates import Rate, RateDecision, RateKey, quoted_key

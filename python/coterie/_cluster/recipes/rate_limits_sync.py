@@ -20,7 +20,7 @@ from coterie._cluster.client.contexts_sync import BaseClient, context_of
 from coterie._cluster.client.holds import checked_ttl
 from coterie._cluster.client.locks_sync import decorated
 from coterie._cluster.recipes.copies import Uncopied
-from coterie._cluster.recipes.rate_decisions_sync import check_backend, decide as decide, look  # noqa: PLC0414 - the scheduler imports it from here
+from coterie._cluster.recipes.rate_decisions_sync import check_backend, decide, look
 from coterie._cluster.recipes.rate_lines_sync import Caller
 from coterie._cluster.recipes.rate_waiters_sync import WaitingLine
 from coterie._cluster.recipes.rates import Rate, RateDecision, RateKey, quoted_key

@@ -11,8 +11,8 @@ use coterie_core::raft::RaftRole;
 use coterie_core::replica::MemberAnswer;
 use coterie_core::store::CommandOutcome::Done;
 use coterie_core::store::{
-    CommandOutcome, Compare, ComparedValue, Comparison, EventKind, Finish, KeptValue, KeyEntry, KeyRange,
-    LeaseId, NewItems, OperationOutcome, Put, PutLease, RangeQuery, StoreAnswer, StoreOperation,
+    CommandOutcome, Compare, ComparedValue, Comparison, EventKind, KeyEntry, KeyRange, LeaseId,
+    OperationOutcome, Put, PutLease, RangeQuery, StoreAnswer, StoreOperation,
 };
 use coterie_net::client::HeldLock;
 use coterie_net::rpc::{DialCause, DialFailure};
@@ -23,8 +23,9 @@ use pyo3::types::{PyByteArray, PyBytes, PyList, PyString};
 
 use super::handles::WatchedEvents;
 use super::{Arg, ClientHold, PyReply, duration};
-use crate::cluster::scheduler;
+use crate::cluster::queues;
 use crate::errors;
+use crate::words::PythonValue as _;
 
 /// Reads a key or a name. A str is encoded as UTF-8.
 pub(super) fn text(key: &Arg<'_>) -> PyResult<Bytes> {
@@ -107,23 +108,6 @@ pub(super) fn operation(operation: &Arg<'_>) -> PyResult<StoreOperation> {
     })
 }
 
-/// Reads an item that is done, `(name, revision, [(key, value, ttl)])`.
-pub(super) fn finish(finish: &Arg<'_>) -> PyResult<Finish> {
-    let (name, revision, kept): (Arg<'_>, _, Vec<(Arg<'_>, Arg<'_>, f64)>) = finish.extract()?;
-    let kept = kept.iter().map(|(key, value, ttl)| {
-        Ok(KeptValue { key: text(key)?, value: bytes(value)?, ttl: duration(*ttl) })
-    });
-    Ok(Finish { name: text(&name)?, revision, kept: kept.collect::<PyResult<_>>()? })
-}
-
-/// Reads ``(header, ticket, have_rules)``, and the names and values of items.
-pub(super) fn new_items(shared: &Arg<'_>, items: &[(Arg<'_>, Arg<'_>)]) -> PyResult<NewItems> {
-    let (header, ticket, have_rules): (Arg<'_>, Arg<'_>, _) = shared.extract()?;
-    let items =
-        items.iter().map(|(name, value)| Ok((text(name)?, bytes(value)?))).collect::<PyResult<_>>()?;
-    Ok(NewItems { header: bytes(&header)?, ticket: bytes(&ticket)?, have_rules, items })
-}
-
 /// Reads the seconds after which a key expires, if it does.
 pub(super) fn expiry(ttl: Option<f64>) -> PutLease {
     ttl.map_or(PutLease::None, |ttl| PutLease::For(duration(ttl)))
@@ -156,21 +140,14 @@ pub(super) fn first(py: Python<'_>, answer: StoreAnswer) -> PyReply {
     entries.first().map(entry).into_py_any(py)
 }
 
-pub(super) fn work(py: Python<'_>, answer: StoreAnswer) -> PyReply {
-    let CommandOutcome::Work(batch) = answer.reply else { return Err(unexpected()) };
-    let (taken, exhausted) = (entries_of(py, &batch.taken)?, entries_of(py, &batch.exhausted)?);
-    let rest = (batch.is_empty, batch.due, batch.awaits_end, scheduler::obstacles(&batch.obstacles));
-    (&batch.finished, taken, exhausted, batch.is_expired, rest, answer.revision).into_py_any(py)
+pub(super) fn queue_reply(py: Python<'_>, answer: StoreAnswer) -> PyReply {
+    let CommandOutcome::Queue(reply) = answer.reply else { return Err(unexpected()) };
+    (reply.show(py)?, answer.revision).into_py_any(py)
 }
 
-pub(super) fn tasks(py: Python<'_>, answer: StoreAnswer) -> PyReply {
-    let CommandOutcome::Tasks(counts) = answer.reply else { return Err(unexpected()) };
-    scheduler::task_counts(py, &counts)
-}
-
-pub(super) fn links(py: Python<'_>, answer: StoreAnswer) -> PyReply {
-    let CommandOutcome::Links(links) = answer.reply else { return Err(unexpected()) };
-    scheduler::job_links(py, &links)
+pub(super) fn queue_answer(py: Python<'_>, answer: StoreAnswer) -> PyReply {
+    let CommandOutcome::QueueAnswer(reply) = answer.reply else { return Err(unexpected()) };
+    (queues::show_answer(py, &reply)?, answer.revision).into_py_any(py)
 }
 
 pub(super) fn range(py: Python<'_>, answer: StoreAnswer) -> PyReply {

@@ -21,7 +21,7 @@ pub mod value;
 
 /// The version of the encoding that this build writes. The `raised-version` feature increases it, so that
 /// tests can simulate an upgrade to a future release.
-pub const VERSION: u16 = if cfg!(feature = "raised-version") { 12 } else { 11 };
+pub const VERSION: u16 = if cfg!(feature = "raised-version") { 13 } else { 12 };
 /// The oldest version that this build still reads.
 pub const VERSION_MIN: u16 = 1;
 /// The oldest version that a member speaks, such as the host of a `local:` directory. Only stored data may be older.
@@ -255,7 +255,7 @@ macro_rules! integers {
     )*};
 }
 
-integers!(u8, u16, u32, u64);
+integers!(u8, u16, u32, u64, i64);
 
 codec!(bool, 1, |flag, out| out.push(u8::from(*flag)), |input| input.bool());
 codec!([u8; 32], 32, |hash, out| out.extend_from_slice(hash), |input| input.array());

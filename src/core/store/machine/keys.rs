@@ -231,9 +231,7 @@ impl Store {
         if !self.work.is_empty() {
             self.index_changed_items();
         }
-        if !self.schedulers.is_empty() {
-            self.schedule_changed_keys();
-        }
+        self.schedule_changed_keys();
         let slots = self.changed_keys.iter().map(|key_id| self.history.slot(*key_id));
         if self.audit.is_recording {
             self.audit.note_changes(slots.clone());

@@ -1,7 +1,8 @@
 //! The questions that the scheduler answers: which items start next, and why the others wait.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, btree_set};
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::iter::Peekable;
 use std::sync::Arc;
 
@@ -11,7 +12,7 @@ use super::limits::Limits;
 use super::{
     Item, Obstacle, Path, Place, RateRule, TakeRequest, TaskCounts, TaskItems, Time, WorkScheduler, keys,
 };
-use crate::store::Milliseconds;
+use crate::store::{Milliseconds, WorkerProfile};
 
 /// What a rate limit allows now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,6 +50,8 @@ pub struct WorkChoice {
 pub struct ChosenItem {
     /// Its key, without the queue's prefix.
     pub path: Arc<[u8]>,
+    /// Its priority.
+    pub priority: i64,
     /// Its task; empty if it is no job.
     pub task: Arc<str>,
     /// Whether it is taken only to be failed, canceled or ended, and must not run. It then has no line and no limits.
@@ -61,10 +64,33 @@ pub struct ChosenItem {
     pub rate: Option<RateRule>,
 }
 
+/// How a command of format 12 chooses. It leaves out the chores.
+#[derive(Clone, Copy)]
+pub(in crate::store) struct Choosing<'a> {
+    pub(in crate::store) selection: Selection<'a>,
+    /// The consumer's profile, if it has stored none.
+    pub(in crate::store) profile: Option<&'a WorkerProfile>,
+    /// Whether other consumers will see that the chosen jobs run.
+    pub(in crate::store) counts_running: bool,
+}
+
+/// The items that a choice considers.
+#[derive(Clone, Copy)]
+pub(in crate::store) enum Selection<'a> {
+    All,
+    /// The jobs that other jobs have led to, the latest generation first. Their ends free space soonest.
+    Descendants,
+    /// The jobs with these ids.
+    Only(&'a [String]),
+}
+
+/// Items in the order in which they start.
+type Ranked<'a> = Peekable<Box<dyn Iterator<Item = (Reverse<u8>, &'a Place)> + 'a>>;
+
 /// A task with items that this consumer may take, as far as its limits allow.
 struct Candidate<'a> {
     task: &'a str,
-    ready: Peekable<btree_set::Iter<'a, Place>>,
+    ready: Ranked<'a>,
     /// How many more of its jobs may run.
     slots: Option<u64>,
     rate: Option<&'a RateRule>,
@@ -90,15 +116,38 @@ impl WorkScheduler {
         &mut self,
         request: &TakeRequest,
         bytes_max: u64,
+        room_of: impl FnMut(&RateRule) -> RateRoom,
+    ) -> WorkChoice {
+        self.choose_with(request, bytes_max, None, room_of)
+    }
+
+    /// Does the same for a command of format 12, in which each task has its own number of tries.
+    pub(in crate::store) fn choose_jobs(
+        &mut self,
+        request: &TakeRequest,
+        bytes_max: u64,
+        choosing: Choosing<'_>,
+        room_of: impl FnMut(&RateRule) -> RateRoom,
+    ) -> WorkChoice {
+        self.choose_with(request, bytes_max, Some(choosing), room_of)
+    }
+
+    fn choose_with(
+        &mut self,
+        request: &TakeRequest,
+        bytes_max: u64,
+        choosing: Option<Choosing<'_>>,
         mut room_of: impl FnMut(&RateRule) -> RateRoom,
     ) -> WorkChoice {
         self.set_time(request.now);
+        let worker = choosing
+            .and_then(|choosing| choosing.profile.or_else(|| self.workers.get(&request.consumer[..])));
         let limits = match &request.profile {
             None => Cow::Borrowed(&self.limits),
             Some(own) => Cow::Owned(Limits::of(self.profiles.values().chain([own]))),
         };
         let mut choice = WorkChoice::default();
-        let mut candidates = self.candidates(request, &limits, &mut choice);
+        let mut candidates = self.candidates(request, choosing, &limits, &mut choice);
         let mut rooms = BTreeMap::new();
         for rate in candidates.iter().filter_map(|candidate| candidate.rate) {
             rooms.entry(&rate.key).or_insert_with(|| room_of(rate));
@@ -107,7 +156,8 @@ impl WorkScheduler {
         loop {
             let open = candidates.iter_mut().filter(|candidate| candidate.obstacle(&rooms).is_none());
             let firsts = open.filter_map(|candidate| Some((*candidate.ready.peek()?, candidate)));
-            let Some(((_, _, path), candidate)) = firsts.min_by_key(|(place, it)| (!it.has_chores, *place))
+            let Some(((_, (_, _, path)), candidate)) =
+                firsts.min_by_key(|(rank, first)| (!first.has_chores, *rank))
             else {
                 break;
             };
@@ -123,7 +173,11 @@ impl WorkScheduler {
                 continue;
             }
             bytes += u64::from(item.bytes);
-            if next_try > request.tries {
+            if next_try
+                > worker
+                    .and_then(|worker| worker.task(candidate.task))
+                    .map_or(request.tries, |task| task.tries)
+            {
                 choice.exhausted.push(path.clone());
                 continue;
             }
@@ -144,6 +198,7 @@ impl WorkScheduler {
     fn candidates<'a>(
         &'a self,
         request: &TakeRequest,
+        choosing: Option<Choosing<'_>>,
         limits: &'a Limits,
         choice: &mut WorkChoice,
     ) -> Vec<Candidate<'a>> {
@@ -153,8 +208,8 @@ impl WorkScheduler {
             choice.awaits_end |= items.in_line > 0 || items.blocked > 0;
             let is_known = || profile.is_none_or(|profile| profile.knows(task));
             for (chores, is_for_anyone) in items.chores.iter().zip([false, true]) {
-                if !chores.is_empty() && (is_for_anyone || is_known()) {
-                    let ready = chores.iter().peekable();
+                if choosing.is_none() && !chores.is_empty() && (is_for_anyone || is_known()) {
+                    let ready = in_order(chores.iter());
                     candidates.push(Candidate { task, ready, slots: None, rate: None, has_chores: true });
                 }
             }
@@ -165,9 +220,20 @@ impl WorkScheduler {
                 choice.obstacles.push((task.to_string(), Obstacle::Paused));
             } else if is_known() {
                 let mut candidate = candidate(task, items, limits);
+                match choosing.map(|choosing| choosing.selection) {
+                    None | Some(Selection::All) => {}
+                    Some(Selection::Descendants) => {
+                        let ranked = items.descendants.iter().map(|(generation, place)| (*generation, place));
+                        candidate.ready = (Box::new(ranked) as Box<dyn Iterator<Item = _>>).peekable();
+                    }
+                    Some(Selection::Only(ids)) => {
+                        candidate.ready = in_order(self.ready_among(items, ids).into_iter());
+                    }
+                }
                 // Nobody can count the items of a consumer without an id as running.
-                candidate.slots =
-                    candidate.slots.map(|slots| if request.consumer.is_empty() { 0 } else { slots });
+                let is_counted =
+                    !request.consumer.is_empty() && choosing.is_none_or(|choosing| choosing.counts_running);
+                candidate.slots = candidate.slots.map(|slots| if is_counted { slots } else { 0 });
                 candidate.rate = candidate.rate.filter(|_| !request.ignores_rates);
                 candidates.push(candidate);
             } else if !self.has_worker(task) {
@@ -175,6 +241,17 @@ impl WorkScheduler {
             }
         }
         candidates
+    }
+
+    /// Returns the places of those of some jobs that are ready, in order.
+    fn ready_among<'a>(&self, items: &'a TaskItems, ids: &[String]) -> Vec<&'a Place> {
+        let named = ids.iter().flat_map(|id| self.items_named(id.as_bytes())).flatten();
+        let places =
+            named.filter_map(|(path, item)| items.ready.get(&(item.priority, item.created, path.clone())));
+        let mut places: Vec<_> = places.collect();
+        places.sort_unstable();
+        places.dedup();
+        places
     }
 
     /// Completes a choice after which no item can start.
@@ -256,18 +333,17 @@ impl WorkScheduler {
 
 fn candidate<'a>(task: &'a str, items: &'a TaskItems, limits: &'a Limits) -> Candidate<'a> {
     let slots = limits.concurrency(task).map(|limit| limit.saturating_sub(items.running));
-    Candidate {
-        task,
-        ready: items.ready.iter().peekable(),
-        slots,
-        rate: limits.rate(task),
-        has_chores: false,
-    }
+    Candidate { task, ready: in_order(items.ready.iter()), slots, rate: limits.rate(task), has_chores: false }
+}
+
+fn in_order<'a>(places: impl Iterator<Item = &'a Place> + 'a) -> Ranked<'a> {
+    (Box::new(places.map(|place| (Reverse(0_u8), place))) as Box<dyn Iterator<Item = _>>).peekable()
 }
 
 fn chosen(path: &Path, item: &Item, candidate: &Candidate) -> ChosenItem {
     ChosenItem {
         path: path.clone(),
+        priority: item.priority,
         task: item.task.clone(),
         is_chore: candidate.has_chores,
         line: item.line.clone().filter(|_| !candidate.has_chores),

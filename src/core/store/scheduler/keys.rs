@@ -1,21 +1,36 @@
-//! The keys of a queue that the scheduler reads. They follow the queue's prefix:
+//! The keys of a queue. They follow the queue's prefix, and most end with the `NAME` of a job, which is its id.
 //!
 //! | Key | Value |
 //! |---|---|
 //! | `live/item/NAME` | An item: the header that `work.rs` describes, and the item's bytes. |
-//! | `live+/item/NAME` | The same, for a job with a line or rules. Consumers of earlier releases do not look here. |
+//! | `live+/item/NAME` | The same, for a job with a line or rules. |
 //! | `ticket/NAME` | When the item was first due. If a worker cannot start it, also its next time, and the reason. |
-//! | `failed/NAME` | An item that has failed for good. |
+//! | `failed/NAME` | An item that has failed for good. Its header has the reason in place of a consumer. |
 //! | `paused/TASK` | Exists while a task is paused. The name is percent-encoded. |
 //! | `live/consumer/ID` | Exists while a consumer lives. |
-//! | `live+/worker/ID` | The [`Profile`](super::Profile) of a consumer that is a worker. It has the consumer's lease. |
+//! | `live+/profile/ID` | The [`WorkerProfile`](crate::store::WorkerProfile) of a worker. It has the consumer's lease. |
+//! | `live+/worker/ID` | The [`Profile`](super::Profile) that a worker of 0.11.0 has instead. |
 //! | `needed/NAME` | Empty. It asks whoever ends the job to store its outcome. |
-//! | `outcome/NAME` | The outcome of a job that others need. Unlike its result, it does not expire. |
+//! | `outcome/NAME` | The result of a job that others need, or why it has none. Unlike `result/`, it does not expire. |
 //! | `child/NAME.X` | The names of jobs that this job has enqueued, with spaces between. `NAME` is empty for a client. |
-//! | `note/NAME.X` | Anything else that ends with the job, such as its progress. |
+//! | `note/NAME.X` | Anything else that ends with the job: a [`Note`]. |
+//!
+//! The scheduler reads those. The others matter only to the commands and queries in `store/queue`:
+//!
+//! | Key | Value |
+//! |---|---|
+//! | `trace/NAME` | The last try of a failure, as JSON. |
+//! | `result/NAME`, `dropped/NAME` | The result of a job that is done, or why it has none. |
+//! | `canceled/NAME` | Empty. |
+//! | `moved/NAME` | The name of the job that stands for this one. |
+//! | `record/NAME`, `history/NAME` | The call and the tries of a job that has ended. |
+//! | `unique/GROUP` | The job that absorbs duplicates for its `unique_for`. `GROUP` is the start of its name. |
+//! | `guard/members` | Empty. It is written by each command that relies on the index for lines, concurrency or cycles. |
+//!
+//! All of these but the first expire.
 //!
 //! The bytes of a job are a JSON object whose first members are `"task"`, `"line"` and `"rules"` if it has them, and
-//! `"args"`. [`Rules`] describes the members of the third.
+//! `"args"`. Its last are `"depth"` if it has ancestors, and `"enqueued"`. `queue/job.rs` lists all rules.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -25,7 +40,7 @@ use serde_json::Value;
 
 use super::graph::Arguments;
 use super::{Item, Name, QueueKey, Time};
-pub(super) use crate::store::work::FAILED;
+pub(in crate::store) use crate::store::work::FAILED;
 use crate::store::work::{ItemRecord, TICKETS, microseconds};
 
 /// The prefixes of items.
@@ -35,24 +50,57 @@ pub(in crate::store) const CONSUMER_PREFIX: &[u8] = b"live/consumer/";
 pub(in crate::store) const NEEDED: &[u8] = b"needed/";
 pub(in crate::store) const OUTCOMES: &[u8] = b"outcome/";
 pub(super) const CHILDREN: &[u8] = b"child/";
+pub(in crate::store) const NOTES: &[u8] = b"note/";
+pub(in crate::store) const PAUSES: &[u8] = b"paused/";
+pub(in crate::store) const PROFILES: &[u8] = b"live+/profile/";
+pub(in crate::store) const TRACES: &[u8] = b"trace/";
+pub(in crate::store) const RESULTS: &[u8] = b"result/";
+pub(in crate::store) const DROPS: &[u8] = b"dropped/";
+pub(in crate::store) const CANCELLATIONS: &[u8] = b"canceled/";
+pub(in crate::store) const MOVES: &[u8] = b"moved/";
+pub(in crate::store) const RECORDS: &[u8] = b"record/";
+pub(in crate::store) const HISTORIES: &[u8] = b"history/";
+pub(in crate::store) const UNIQUE: &[u8] = b"unique/";
+pub(in crate::store) const GUARD: &[u8] = b"guard/members";
+/// The prefix of all items, consumers and profiles.
+pub(in crate::store) const LIVING: &[u8] = b"live";
+
+/// The prefixes of the keys that count toward the budget of results, in order.
+pub(in crate::store) const LEFTOVERS: [&[u8]; 6] = [CANCELLATIONS, DROPS, HISTORIES, MOVES, RECORDS, RESULTS];
+/// The prefixes of the keys that a client's copy of a queue has.
+pub(in crate::store) const COPIED: [&[u8]; 9] =
+    [LIVING, TICKETS, FAILED, PAUSES, NEEDED, OUTCOMES, CHILDREN, NOTES, GUARD];
+
+/// An outcome is a result, or begins with one of these, as no result does.
+pub(in crate::store) const CANCELED: &[u8] = b"!canceled";
+pub(in crate::store) const DROPPED: &[u8] = b"!dropped ";
+pub(in crate::store) const MOVED: &[u8] = b"!moved ";
+/// The end of a parent's record of a child that has more than one try.
+pub(in crate::store) const REPEATABLE: &[u8] = b" !repeat";
+/// The value of [`Note::Handler`] if there is a handler, and of [`Note::Canceled`] if running jobs are stopped.
+pub(in crate::store) const HANDLER_DUE: &[u8] = b"1";
+pub(in crate::store) const STOPS: &[u8] = b"1";
+/// A job with more ancestors than this counts as a step of a loop.
+pub(in crate::store) const LOOP_DEPTH: u32 = 32;
 
 /// The prefixes of all keys that the scheduler reads. None ends with another, so each key belongs to one queue.
-pub(in crate::store) const PREFIXES: [(&[u8], KeyKind); 11] = [
+pub(in crate::store) const PREFIXES: [(&[u8], KeyKind); 12] = [
     (TICKETS, KeyKind::Ticket),
     (ITEM_PREFIXES[0], KeyKind::Item),
     (ITEM_PREFIXES[1], KeyKind::Item),
     (FAILED, KeyKind::Failure),
-    (b"paused/", KeyKind::Pause),
+    (PAUSES, KeyKind::Pause),
     (CONSUMER_PREFIX, KeyKind::Consumer),
     (b"live+/worker/", KeyKind::Profile),
+    (PROFILES, KeyKind::Worker),
     (NEEDED, KeyKind::Needed),
     (OUTCOMES, KeyKind::Outcome),
     (CHILDREN, KeyKind::Children),
-    (b"note/", KeyKind::Note),
+    (NOTES, KeyKind::Note),
 ];
 
 /// The year 3000. Workers of 0.10.0 give this time to a job that waits for a pause or a rate limit.
-const PARKED: Time = 32_503_680_000_000_000;
+pub(in crate::store) const PARKED: Time = 32_503_680_000_000_000;
 /// What precedes and follows the name of a task whose arguments have types that JSON lacks.
 const TAGGED: (&[u8], &str) = (br#""tagged": true, "#, " (for workers newer than 0.9.0)");
 /// The characters that Python's `urllib.parse.quote(name, safe="")` encodes.
@@ -66,10 +114,47 @@ pub(in crate::store) enum KeyKind {
     Pause,
     Consumer,
     Profile,
+    Worker,
     Needed,
     Outcome,
     Children,
     Note,
+}
+
+/// What is noted of a job while it is in the queue or among the failures.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::store) enum Note {
+    /// Its last report.
+    Progress,
+    /// Why its last try has failed.
+    Error,
+    /// It is to end as canceled.
+    Canceled,
+    /// It has absorbed a duplicate.
+    Shared,
+    /// The outcome of a lost try that has succeeded while another one runs.
+    Succeeded,
+    /// The handler of its failure waits for room, or for a worker that knows whether there is one.
+    Handler,
+    /// The handler of its failure was added, so a lost try's success comes too late.
+    Final,
+    /// It was retried, and the failures around it are still to be.
+    Retry,
+}
+
+impl Note {
+    pub(super) const fn suffix(self) -> &'static [u8] {
+        match self {
+            Self::Progress => b".progress",
+            Self::Error => b".error",
+            Self::Canceled => b".canceled",
+            Self::Shared => b".shared",
+            Self::Succeeded => b".succeeded",
+            Self::Handler => b".handler",
+            Self::Final => b".final",
+            Self::Retry => b".retry",
+        }
+    }
 }
 
 /// What a job waits for besides its time. The names in the comments are those of the JSON object, and `"needs"` lists
@@ -88,25 +173,45 @@ pub(super) struct Rules {
     pub(super) expires: Option<Time>,
 }
 
-/// Whether a worker has looked at the job that a function has returned.
+/// Whether the job that a function has returned was checked for a cycle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Returned {
+pub(in crate::store) enum Returned {
     Unchecked,
     Checked,
 }
 
+impl Returned {
+    pub(in crate::store) fn of(rules: &Value) -> Option<Self> {
+        rules["returned"].as_str().map(|word| if word == "checked" { Self::Checked } else { Self::Unchecked })
+    }
+
+    pub(in crate::store) const fn word(self) -> &'static str {
+        match self {
+            Self::Unchecked => "unchecked",
+            Self::Checked => "checked",
+        }
+    }
+}
+
 /// The start of the bytes of a job.
 #[derive(Default)]
-pub(super) struct JobHead {
-    pub(super) task: String,
-    line: Option<String>,
-    rules: Option<Value>,
+pub(in crate::store) struct JobHead {
+    pub(in crate::store) task: String,
+    pub(in crate::store) line: Option<String>,
+    pub(in crate::store) rules: Option<Value>,
+    /// Where the three end in the bytes.
+    pub(in crate::store) ends: [usize; 3],
 }
 
 impl JobHead {
     /// Reads the value of an item or a failure. Everything is empty if it is no job.
     pub(super) fn of(value: &[u8]) -> Self {
-        Self::parse(value).unwrap_or_default()
+        value.iter().position(|byte| *byte == b'\n').map_or_default(|at| Self::of_call(&value[at + 1..]))
+    }
+
+    /// Does the same without the header.
+    pub(in crate::store) fn of_call(call: &[u8]) -> Self {
+        Self::parse(call).unwrap_or_default()
     }
 
     /// Returns the jobs among the arguments.
@@ -115,27 +220,29 @@ impl JobHead {
         needs.into_iter().flatten().filter_map(|name| Some(name.as_str()?.as_bytes().into())).collect()
     }
 
-    fn parse(value: &[u8]) -> Option<Self> {
-        let members = value[value.iter().position(|byte| *byte == b'\n')?..].strip_prefix(b"\n{")?;
+    fn parse(call: &[u8]) -> Option<Self> {
+        let members = call.strip_prefix(b"{")?;
         let tagged = members.strip_prefix(TAGGED.0);
         let mut rest = tagged.unwrap_or(members);
         let Value::String(mut task) = member(&mut rest, br#""task": "#)? else { return None };
         if tagged.is_some() && task.ends_with(TAGGED.1) {
             task.truncate(task.len() - TAGGED.1.len());
         }
+        let task_end = call.len() - rest.len();
         let line = member(&mut rest, br#", "line": "#).and_then(|line| line.as_str().map(Into::into));
+        let line_end = call.len() - rest.len();
         let rules = member(&mut rest, br#", "rules": "#);
-        rest.starts_with(br#", "args": ["#).then_some(Self { task, line, rules })
+        let ends = [task_end, line_end, call.len() - rest.len()];
+        rest.starts_with(br#", "args": ["#).then_some(Self { task, line, rules, ends })
     }
 }
 
 impl Rules {
     fn of(rules: &Value) -> Self {
-        let returned = |state: &str| if state == "checked" { Returned::Checked } else { Returned::Unchecked };
         Self {
             arguments: Arguments::default(),
             allows_failures: rules["allow_failures"] == true,
-            returned: rules["returned"].as_str().map(returned),
+            returned: Returned::of(rules),
             is_canceled: rules["canceled"] == true,
             expires: rules["expires"].as_f64().map(microseconds),
         }
@@ -186,8 +293,44 @@ pub(super) fn owner_of(path: &[u8]) -> Option<&[u8]> {
 }
 
 /// Returns the name of a task as it stands in the key of its pause.
-pub(super) fn quoted(task: &str) -> Cow<'_, str> {
+pub(in crate::store) fn quoted(task: &str) -> Cow<'_, str> {
     utf8_percent_encode(task, QUOTED).into()
+}
+
+/// Returns the key that exists while a task is paused.
+pub(in crate::store) fn pause(task: &str) -> Vec<u8> {
+    [PAUSES, quoted(task).as_bytes()].concat()
+}
+
+pub(in crate::store) fn note(name: &[u8], note: Note) -> Vec<u8> {
+    [NOTES, name, note.suffix()].concat()
+}
+
+/// Returns the key in which a job records a child.
+pub(in crate::store) fn child(parent: &[u8], record: &[u8]) -> Vec<u8> {
+    [CHILDREN, parent, b".", record].concat()
+}
+
+pub(in crate::store) fn is_item(path: &[u8]) -> bool {
+    ITEM_PREFIXES.iter().any(|prefix| path.starts_with(prefix))
+}
+
+pub(in crate::store) fn is_leftover(path: &[u8]) -> bool {
+    LEFTOVERS.contains(&&path[..path.len() - name_of(path).len()])
+}
+
+/// Returns how many ancestors a job has.
+pub(in crate::store) fn depth_of(call: &[u8]) -> u32 {
+    last_number(call, br#", "depth": "#).and_then(|depth| depth.parse().ok()).unwrap_or(0)
+}
+
+/// Returns the text of one of the numbers at the end of a call.
+pub(in crate::store) fn last_number<'a>(call: &'a [u8], label: &[u8]) -> Option<&'a str> {
+    // They follow the keyword arguments, so no user's text comes after the last brace but one.
+    let members = call.strip_suffix(b"}")?;
+    let tail = &members[members.iter().rposition(|byte| *byte == b'}')?..];
+    let number = &tail[tail.windows(label.len()).position(|window| window == label)? + label.len()..];
+    std::str::from_utf8(number.split(|byte| *byte == b',').next()?).ok()
 }
 
 /// Reads an item, and the jobs that it needs; `None` if no client has written it. `task_name` returns the name to keep
@@ -205,7 +348,13 @@ pub(super) fn parse_item(
     }
     // `"writes"` counts the versions of the item that were no start, if there are more than its first.
     let writes = job.rules.as_ref().and_then(|rules| rules["writes"].as_u64()).unwrap_or(1);
+    let needs = job.needs();
+    let follows_others =
+        !needs.is_empty() || job.rules.as_ref().is_some_and(|rules| rules["handles"].is_string());
+    let depth = if job.task.is_empty() { 0 } else { depth_of(key.value) };
     let item = Item {
+        generation: if depth > LOOP_DEPTH { 0 } else { depth as u8 + u8::from(follows_others) },
+        is_canceled: false,
         priority: record.priority,
         created: key.created,
         due: if record.due == PARKED { 0 } else { record.due },
@@ -217,7 +366,7 @@ pub(super) fn parse_item(
         line: job.line.take().map(Into::into),
         rules: job.rules.as_ref().map(|rules| Rules::of(rules).into()),
     };
-    Some((item, job.needs()))
+    Some((item, needs))
 }
 
 /// Reads the JSON value after a label, and moves `json` past it.

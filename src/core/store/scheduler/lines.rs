@@ -10,6 +10,8 @@ use super::{Item, Path, Revision, Time, toggle};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Stage {
+    /// From format 12 on. A job that waits for its arguments again leaves its line, and may come back while one runs.
+    Running,
     Started,
     Undelayed,
     Delayed,
@@ -25,8 +27,14 @@ pub(super) struct Line {
 }
 
 impl Line {
-    pub(super) fn position(path: &Path, item: &Item, first_due: Time, ended: Revision) -> LinePosition {
+    pub(super) fn position(
+        path: &Path,
+        item: &Item,
+        (first_due, ended): (Time, Revision),
+        is_running: bool,
+    ) -> LinePosition {
         let (stage, time) = match item.due {
+            _ if is_running => (Stage::Running, first_due),
             _ if item.has_started => (Stage::Started, first_due),
             0 => return (Stage::Undelayed, (item.created.max(ended), item.created), path.clone(), first_due),
             due => (Stage::Delayed, due),

@@ -13,6 +13,10 @@ use super::Path;
 pub(super) struct Lookup<V>(HashTable<(Path, V)>);
 
 impl<V> Lookup<V> {
+    pub(super) fn len(&self) -> usize {
+        self.0.len()
+    }
+
     pub(super) fn get_key_value(&self, key: &[u8]) -> Option<&(Path, V)> {
         self.0.find(xxh3_64(key), |(other, _)| **other == *key)
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_macros::Wire;
+use coterie_macros::{Dataclass, Wire};
 
 use crate::base::wire::Decode;
 use crate::store::{KeyEntry, Milliseconds, Revision, VERSION};
@@ -29,7 +29,8 @@ pub struct TaskRule {
 }
 
 /// At most `n` starts in any `per` milliseconds.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire, Dataclass)]
+#[python(module = "coterie._cluster.recipes.queues.messages")]
 pub struct RateRule {
     /// The key of the rate limit. Whoever uses the same key shares the allowance.
     pub key: Bytes,
@@ -139,7 +140,8 @@ pub enum Obstacle {
 }
 
 /// The items of one task.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire, Dataclass)]
+#[python(module = "coterie._cluster.recipes.queues.messages", name = "TaskRow")]
 pub struct TaskCounts {
     /// The name; empty for items that are no jobs.
     pub task: String,
@@ -157,7 +159,7 @@ pub struct TaskCounts {
     pub running: u64,
     /// The items that have failed for good.
     pub failed: u64,
-    /// Since when the oldest due item has waited; 0 if an earlier release has stored no time for it.
+    /// Since when the oldest due item has waited, in microseconds since 1970; 0 if an earlier release has stored no time for it.
     pub oldest: Option<u64>,
     /// How many of the waiting items a worker has given back because it cannot start them.
     pub refused: u64,

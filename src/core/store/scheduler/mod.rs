@@ -4,13 +4,13 @@
 //! its line, the jobs among its arguments have ended, and the consumer knows its task. The first such item starts, by
 //! priority and then by age. Nothing of that is written into an item, so no item has to be woken up.
 //!
-//! A *chore* is a job that a worker takes without calling its function: to fail it because an argument has failed, to
-//! cancel it, or to end it as the job that it has returned has ended. Chores come first, and no pause, limit or line holds
-//! them back.
+//! A *chore* is a job that must end or change without running: an argument has failed or was canceled, it has expired, or
+//! the job that it has returned has ended. No pause, limit or line holds it back. From format 12 on, the commands in
+//! `store/queue` do the chores. Commands of format 11 hand them to workers, and must choose as they always have.
 //!
 //! The state is the queue's keys, which `keys.rs` describes. A [`WorkScheduler`] is an index of them. It is part of no
 //! snapshot, so its results must depend only on the keys and on the arguments, and never on earlier calls. Members keep
-//! one for each queue that is in use. On other stores, a client keeps one for its copy of the keys.
+//! one for each queue that has items. On other stores, a client keeps one for its copy of the keys.
 //!
 //! ```
 //! use coterie_core::store::{QueueKey, RateRoom, WorkScheduler, TakeRequest};
@@ -26,6 +26,7 @@
 //! assert_eq!(choice.items.iter().map(|item| &item.path[..]).collect::<Vec<_>>(), [b"live+/item/b"]);
 //! ```
 
+mod cascades;
 mod choice;
 mod graph;
 pub(super) mod keys;
@@ -34,18 +35,23 @@ mod lines;
 mod lookup;
 mod messages;
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+pub(super) use cascades::Fates;
+pub(super) use choice::{Choosing, Selection};
 pub use choice::{ChosenItem, RateRoom, WorkChoice};
 pub use messages::{
     Finish, JobLinks, KeptValue, NewItems, Obstacle, Profile, RateRule, TakeRequest, TaskCounts, TaskRule,
     WorkBatch,
 };
 
-use super::Revision;
+use super::{Revision, VERSION, WorkerProfile};
+use crate::base::wire::Decode as _;
+use cascades::Marks;
 use graph::Graph;
-use keys::{JobHead, KeyKind, Returned, Rules, Ticket};
+use keys::{JobHead, KeyKind, REPEATABLE, Returned, Rules, Ticket};
 use limits::Limits;
 use lines::Line;
 use lookup::Lookup;
@@ -73,19 +79,25 @@ pub struct QueueKey<'a> {
 /// The index of one queue; it decides which items may start.
 #[derive(Clone, Debug, Default)]
 pub struct WorkScheduler {
+    /// Whether the rules of format 12 apply.
+    has_cascades: bool,
     items: Lookup<Item>,
     /// By the names of their items.
     tickets: Lookup<Ticket>,
-    /// The task of each failed item, and the revision of its failure.
-    failures: BTreeMap<Path, (Arc<str>, Revision)>,
+    failures: BTreeMap<Path, Failure>,
     graph: Graph,
     paused: BTreeSet<Box<[u8]>>,
     /// The ids of the living consumers.
     consumers: BTreeSet<Box<[u8]>>,
+    /// What the choice needs of all workers, and the whole profiles of those of format 12.
     profiles: BTreeMap<Box<[u8]>, Profile>,
+    workers: BTreeMap<Box<[u8]>, WorkerProfile>,
+    marks: Marks,
 
     // The rest is derived from the above and from `now`.
     now: Time,
+    /// The size of the values of all items and failures.
+    bytes: u64,
     limits: Limits,
     tasks: BTreeMap<Arc<str>, TaskItems>,
     lines: BTreeMap<Box<str>, Line>,
@@ -93,6 +105,13 @@ pub struct WorkScheduler {
     held: BTreeMap<Box<[u8]>, BTreeSet<Path>>,
     /// The times at which items that are not running become due, or expire.
     timed: BTreeSet<(Time, Path)>,
+}
+
+#[derive(Clone, Debug)]
+struct Failure {
+    task: Arc<str>,
+    created: Revision,
+    bytes: u32,
 }
 
 #[derive(Clone, Debug)]
@@ -106,6 +125,10 @@ struct Item {
     bytes: u32,
     /// Whether it has ever been taken.
     has_started: bool,
+    /// Whether a note says that it is to end as canceled.
+    is_canceled: bool,
+    /// How many jobs have led to it; 0 for a step of a loop.
+    generation: u8,
     /// The consumer that took it last, unless it was given back.
     consumer: Option<Box<[u8]>>,
     /// Empty for an item that is no job.
@@ -133,8 +156,11 @@ impl Item {
     }
 
     fn condition(&self, now: Time) -> Condition {
-        let Some(rules) = &self.rules else { return Condition::Free };
-        let is_doomed = rules.is_canceled
+        let Some(rules) = &self.rules else {
+            return if self.is_canceled { Condition::Chore } else { Condition::Free };
+        };
+        let is_doomed = self.is_to_be_canceled()
+            || rules.arguments.canceled > 0
             || (rules.arguments.failed > 0 && !rules.allows_failures)
             || self.expires().is_some_and(|time| time <= now);
         match rules.returned {
@@ -145,9 +171,8 @@ impl Item {
         }
     }
 
-    /// Returns the line that the item is in now. Once it has had a try, it stays there.
-    fn line_at(&self, now: Time) -> Option<&str> {
-        self.line.as_deref().filter(|_| self.tries > 0 || self.condition(now) == Condition::Free)
+    fn is_to_be_canceled(&self) -> bool {
+        self.is_canceled || self.rules.as_ref().is_some_and(|rules| rules.is_canceled)
     }
 }
 
@@ -156,6 +181,8 @@ impl Item {
 struct TaskItems {
     /// The items that nothing of their own holds back.
     ready: BTreeSet<Place>,
+    /// Those of them that other jobs have led to, the latest generation first.
+    descendants: BTreeSet<(Reverse<u8>, Place)>,
     /// The chores that need a worker which knows the task's handler, and those of jobs that have returned another.
     chores: [BTreeSet<Place>; 2],
     /// The items that are neither running nor blocked, by the time since which they are or will be due.
@@ -170,6 +197,22 @@ struct TaskItems {
 }
 
 impl WorkScheduler {
+    /// Returns an empty index that follows the rules of format 12.
+    pub(super) fn with_cascades() -> Self {
+        Self { has_cascades: true, ..Self::default() }
+    }
+
+    /// Switches to the rules of format 12. `keys` are all but the tickets, the failures and the ordinary items.
+    pub(super) fn start_cascades<'a>(&mut self, keys: &[(&'a [u8], QueueKey<'a>)]) {
+        for (path, _) in keys {
+            self.update(path, None);
+        }
+        self.has_cascades = true;
+        for (path, key) in keys {
+            self.update(path, Some(*key));
+        }
+    }
+
     /// Notes the new state of a key, or its deletion. `path` is the key without the queue's prefix.
     pub fn update(&mut self, path: &[u8], key: Option<QueueKey<'_>>) {
         let Some((b"", kind, name)) = keys::classify(path) else { return };
@@ -178,12 +221,18 @@ impl WorkScheduler {
             KeyKind::Ticket => self.update_ticket(name, key.map(|key| Ticket::parse(key.value))),
             KeyKind::Failure => self.update_failure(path, key),
             KeyKind::Needed => self.update_needed(name, key.is_some()),
-            KeyKind::Outcome => self.update_outcome(name, key.map(|key| key.created)),
+            KeyKind::Outcome => self.update_outcome(path, key),
             KeyKind::Children => {
-                let names = key.map(|key| key.value.split(|byte| *byte == b' ').map(Into::into).collect());
-                self.update_owned(path, names);
+                let child =
+                    key.and_then(|key| key.value.strip_suffix(REPEATABLE)).filter(|_| self.has_cascades);
+                let names = child.or(key.map(|key| key.value));
+                let names = names.map(|names| names.split(|byte| *byte == b' ').map(Into::into).collect());
+                self.update_owned(path, names, child.is_some());
             }
-            KeyKind::Note => self.update_owned(path, key.map(|_| Vec::new())),
+            KeyKind::Note => {
+                self.update_owned(path, key.map(|_| Vec::new()), false);
+                self.update_mark(name, key.map(|key| key.value));
+            }
             KeyKind::Consumer => self.update_consumer(name, key.is_some()),
             KeyKind::Pause => {
                 // Two spellings of one name would each delete the other's entry, so names stay encoded.
@@ -193,13 +242,17 @@ impl WorkScheduler {
                     self.paused.remove(name);
                 }
             }
-            KeyKind::Profile => {
-                match key.and_then(|key| Profile::parse(key.value)) {
-                    Some(profile) => self.profiles.insert(name.into(), profile),
-                    None => self.profiles.remove(name),
+            KeyKind::Profile => self.update_profile(name, key.and_then(|key| Profile::parse(key.value))),
+            KeyKind::Worker if self.has_cascades => {
+                let value = key.map(|key| bytes::Bytes::copy_from_slice(key.value));
+                let worker = value.and_then(|value| WorkerProfile::from_bytes(value, VERSION).ok());
+                self.update_profile(name, worker.as_ref().map(WorkerProfile::limits));
+                match worker {
+                    Some(worker) => self.workers.insert(name.into(), worker),
+                    None => self.workers.remove(name),
                 };
-                self.limits = Limits::of(self.profiles.values());
             }
+            KeyKind::Worker => {}
         }
     }
 
@@ -213,14 +266,25 @@ impl WorkScheduler {
         self.held.get(consumer).into_iter().flatten().map(|path| &path[..])
     }
 
+    fn update_profile(&mut self, consumer: &[u8], profile: Option<Profile>) {
+        match profile {
+            Some(profile) => self.profiles.insert(consumer.into(), profile),
+            None => self.profiles.remove(consumer),
+        };
+        self.limits = Limits::of(self.profiles.values());
+    }
+
     fn update_item(&mut self, path: &[u8], key: Option<QueueKey<'_>>) {
         let known = self.items.get_key_value(path).map(|(path, _)| path.clone());
         let new = key.and_then(|key| keys::parse_item(path, key, |task| self.task_name(task)));
         if let Some(path) = &known {
             self.change_line(path, false);
+            self.bytes -= u64::from(self.items[path].bytes);
         }
-        if let Some((item, needs)) = new {
+        if let Some((mut item, needs)) = new {
             let path = known.unwrap_or_else(|| path.into());
+            item.is_canceled = self.marks.canceled.contains(keys::name_of(&path));
+            self.bytes += u64::from(item.bytes);
             self.items.insert(path.clone(), item);
             let arguments = self.set_edges(&path, needs);
             if let Some(rules) = self.items.get_mut(&path).and_then(|item| item.rules.as_mut()) {
@@ -235,31 +299,48 @@ impl WorkScheduler {
     }
 
     fn update_ticket(&mut self, name: &[u8], ticket: Option<Ticket>) {
-        let paths = keys::ITEM_PREFIXES.map(|prefix| [prefix, name].concat());
-        let paths: Vec<Path> =
-            paths.iter().filter_map(|path| Some(self.items.get_key_value(&path[..])?.0.clone())).collect();
-        for path in &paths {
+        self.reindex(name, |scheduler, _| match ticket {
+            Some(ticket) => scheduler.tickets.insert(name.into(), ticket),
+            None => scheduler.tickets.remove(name),
+        });
+    }
+
+    /// Makes a change on which the place of a job's item depends. The change gets the item's paths.
+    fn reindex(&mut self, name: &[u8], change: impl FnOnce(&mut Self, &[Option<Path>])) {
+        let paths = self.items_named(name).map(|item| item.map(|(path, _)| path.clone()));
+        for path in paths.iter().flatten() {
             self.change_line(path, false);
         }
-        match ticket {
-            Some(ticket) => self.tickets.insert(name.into(), ticket),
-            None => self.tickets.remove(name),
-        }
-        for path in &paths {
+        change(self, &paths);
+        for path in paths.iter().flatten() {
             self.change_line(path, true);
         }
     }
 
+    /// Returns the items with a name under both prefixes.
+    fn items_named(&self, name: &[u8]) -> [Option<&(Path, Item)>; 2] {
+        keys::ITEM_PREFIXES.map(|prefix| {
+            let mut path = smallvec::SmallVec::<u8, 96>::from(prefix);
+            path.extend(name);
+            self.items.get_key_value(&path)
+        })
+    }
+
     fn update_failure(&mut self, path: &[u8], key: Option<QueueKey<'_>>) {
         let path = Path::from(path);
-        if let Some((task, _)) = self.failures.remove(&path) {
-            self.change_task(&task, |items| items.failed -= 1);
+        self.index_handler(keys::name_of(&path), false);
+        if let Some(failure) = self.failures.remove(&path) {
+            self.change_task(&failure.task, |items| items.failed -= 1);
+            self.bytes -= u64::from(failure.bytes);
         }
         let job = key.map_or_default(|key| JobHead::of(key.value));
         if let Some(key) = key {
             let task = self.task_name(&job.task);
             self.change_task(&task, |items| items.failed += 1);
-            self.failures.insert(path.clone(), (task, key.created));
+            self.failures
+                .insert(path.clone(), Failure { task, created: key.created, bytes: key.value.len() as u32 });
+            self.bytes += key.value.len() as u64;
+            self.index_handler(keys::name_of(&path), true);
         }
         self.set_edges(&path, job.needs());
         self.follow_job(keys::name_of(&path));
@@ -268,7 +349,7 @@ impl WorkScheduler {
     fn update_consumer(&mut self, id: &[u8], is_alive: bool) {
         let paths: Vec<Path> = self.held.get(id).into_iter().flatten().cloned().collect();
         for path in &paths {
-            self.index(path, false);
+            self.change_line(path, false);
         }
         if is_alive {
             self.consumers.insert(id.into());
@@ -276,12 +357,12 @@ impl WorkScheduler {
             self.consumers.remove(id);
         }
         for path in &paths {
-            self.index(path, true);
+            self.change_line(path, true);
         }
     }
 
     /// Moves the index to another time. That may be an earlier one, because the clocks of consumers differ.
-    fn set_time(&mut self, now: Time) {
+    pub(super) fn set_time(&mut self, now: Time) {
         let (earlier, later) = (self.now.min(now), self.now.max(now));
         let crossed = self.timed_after(earlier).take_while(|(due, _)| *due <= later);
         let paths: BTreeSet<Path> = crossed.map(|(_, path)| path.clone()).collect();
@@ -298,14 +379,32 @@ impl WorkScheduler {
         time.checked_add(1).into_iter().flat_map(|start| self.timed.range((start, Path::default())..))
     }
 
+    fn is_running(&self, item: &Item) -> bool {
+        item.consumer.as_ref().is_some_and(|id| self.consumers.contains(id))
+    }
+
+    /// Returns the line that an item is in now. After a try, it stays there, unless it must wait for other jobs again.
+    fn line_of<'a>(&self, item: &'a Item) -> Option<&'a str> {
+        item.line.as_deref().filter(|_| match item.condition(self.now) {
+            Condition::Free => true,
+            Condition::Blocked if self.has_cascades => self.is_running(item),
+            Condition::Blocked | Condition::Chore => item.tries > 0,
+        })
+    }
+
     /// Adds an item to its line and to the index, or removes it from both. Another item may become first by that.
     fn change_line(&mut self, path: &Path, is_added: bool) {
         let item = &self.items[path];
-        let Some(name) = item.line_at(self.now).map(Box::<str>::from) else {
+        let Some(name) = self.line_of(item).map(Box::<str>::from) else {
             return self.index(path, is_added);
         };
         let first_due = self.ticket_of(path).map_or(0, |ticket| ticket.first_due);
-        let position = Line::position(path, item, first_due, self.last_argument_ended(path));
+        let position = Line::position(
+            path,
+            item,
+            (first_due, self.last_argument_ended(path)),
+            self.has_cascades && self.is_running(item),
+        );
         if !is_added {
             self.index(path, false);
         }
@@ -334,8 +433,8 @@ impl WorkScheduler {
     /// Adds an item to all derived sets and counts except its line, or removes it.
     fn index(&mut self, path: &Path, is_added: bool) {
         let item = &self.items[path];
-        let is_running = item.consumer.as_ref().is_some_and(|id| self.consumers.contains(id));
-        let is_first = item.line_at(self.now).is_none_or(|line| self.lines[line].first() == Some(path));
+        let is_running = self.is_running(item);
+        let is_first = self.line_of(item).is_none_or(|line| self.lines[line].first() == Some(path));
         let (condition, expires) = (item.condition(self.now), item.expires());
         let ticket = self.ticket_of(path);
         let is_refused = ticket.is_some_and(|ticket| ticket.refusal_of(item).is_some());
@@ -352,8 +451,10 @@ impl WorkScheduler {
         for time in [Some(due).filter(|due| *due > 0 && !is_running), expires].into_iter().flatten() {
             toggle(&mut self.timed, (time, path.clone()), is_added);
         }
-        let (is_delayed, has_tries) = (due > self.now, item.tries > 0);
-        let has_returned = item.has_returned();
+        let is_delayed = due > self.now;
+        // In a full store, a consumer reserves an item by a delay, so in format 11 a chore that has had a try obeys it.
+        let is_reserved = is_delayed && item.tries > 0 && !self.has_cascades;
+        let (has_returned, generation) = (item.has_returned(), item.generation);
         let count = |count: &mut u64| *count = if is_added { *count + 1 } else { *count - 1 };
         self.change_task(&task, |items| {
             if is_running {
@@ -366,12 +467,14 @@ impl WorkScheduler {
             if is_refused {
                 toggle(&mut items.refused, path.clone(), is_added);
             }
-            // In a full store, a consumer reserves an item by a delay, so a chore that has had a try obeys it.
-            if condition == Condition::Chore && !(is_delayed && has_tries) {
+            if condition == Condition::Chore && !is_reserved {
                 toggle(&mut items.chores[usize::from(has_returned)], place, is_added);
             } else if is_delayed {
                 count(&mut items.delayed);
             } else if is_first {
+                if generation > 0 {
+                    toggle(&mut items.descendants, (Reverse(generation), place.clone()), is_added);
+                }
                 toggle(&mut items.ready, place, is_added);
             } else {
                 count(&mut items.in_line);

@@ -39,6 +39,10 @@ pub(super) enum HoldReason {
     Store,
 }
 
+/// A worker of 0.11.0 logs this between "overloaded:" and "is reached".
+const OUTDATED_WORKER: &str =
+    "format 12, which gives no jobs to workers of 0.11.0 (stop this one, and upgrade it),";
+
 const HELD_BYTES_MAX: usize = 64 << 20;
 /// Keys in error messages are truncated to this many bytes.
 const SHOWN_MAX: usize = 200;
@@ -103,6 +107,10 @@ impl Driver {
             match &mut answer.reply {
                 CommandOutcome::Denied { right, key } => {
                     return Err(ReplicaError::Denied(explain(*right, key)));
+                }
+                // After any other refusal, the worker would silently go on with transactions.
+                CommandOutcome::OutdatedWorker => {
+                    return Err(ReplicaError::Overloaded { limit: OUTDATED_WORKER.into() });
                 }
                 CommandOutcome::Batch(failures) => {
                     for (_, failure) in failures {

@@ -27,7 +27,7 @@ from coterie._cluster.recipes.queues.backlog import Layout, StoredItem
 from coterie._cluster.recipes.queues.items import ItemState
 from coterie._cluster.recipes.queues.scheduling import Backlog, Offer
 from coterie.client import Client
-from support.cluster.choosers import any_chooser_fixture  # noqa: F401 - a fixture
+from support.cluster.runners import any_runner_fixture  # noqa: F401 - a fixture
 from support.waiting import eventually
 
 HOME, COUNT = "coterie/queue/jobs/", 40
@@ -41,7 +41,7 @@ def client() -> Iterator[Client]:
 
 
 @pytest.fixture
-def member(tmp_path: Path, any_chooser: None) -> Iterator[coterie.Member]:  # noqa: ARG001 - needed for its effect
+def member(tmp_path: Path, any_runner: None) -> Iterator[coterie.Member]:  # noqa: ARG001 - needed for its effect
     with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path, quota=200_000) as member:
         yield member
 

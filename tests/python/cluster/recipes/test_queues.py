@@ -25,7 +25,7 @@ from coterie._cluster.recipes.queues import leases_sync as leases
 from coterie._cluster.recipes.queues.consumers_async import QueueConsumer
 from coterie._cluster.recipes.queues.items import ItemState
 from coterie.client import Client, WorkItem
-from support.cluster.choosers import any_chooser_fixture, choose_from_copy  # noqa: F401 - a fixture
+from support.cluster.runners import any_runner_fixture, run_in_client  # noqa: F401 - a fixture
 from support.programs import client_program
 from support.waiting import eventually
 
@@ -60,7 +60,7 @@ def test_a_poll_sees_the_puts_of_its_own_client(cluster: coterie.Cluster) -> Non
 def test_a_get_that_is_cancelled_while_it_claims_from_a_copy_strands_nothing_and_is_no_try(
     closes: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    choose_from_copy(monkeypatch)
+    run_in_client(monkeypatch)
 
     async def main(url: str) -> None:
         async with (
@@ -104,7 +104,7 @@ def test_an_item_whose_end_gets_no_answer_is_ended_later(
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("any_chooser")
+@pytest.mark.usefixtures("any_runner")
 def test_several_consumers_drain_a_full_store_and_get_each_item_once(tmp_path: Path) -> None:
     with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path, quota=600_000) as member:
         values = list[bytes]()
@@ -131,7 +131,7 @@ def test_several_consumers_drain_a_full_store_and_get_each_item_once(tmp_path: P
         assert member.kv.count("coterie/queue/") == 0
 
 
-@pytest.mark.usefixtures("any_chooser")
+@pytest.mark.usefixtures("any_runner")
 def test_an_item_whose_consumer_dies_in_a_full_store_comes_again(tmp_path: Path) -> None:
     with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path, quota=100_000) as member:
         member.queue("jobs").put("job")

@@ -13,13 +13,13 @@ import time
 from typing import Any
 
 from coterie._cluster.operations.dashboard.reader import Row, shown, shown_text
-from coterie._cluster.recipes.queues.backlog import (
+from coterie._cluster.recipes.queues.messages import JobDetails
+from coterie._cluster.recipes.queues.reasons import (
     CONSUMER_LOST,
     DEPENDS_ON,
     TAGGED_RESULT,
     WORKER_LOST,
-    StoredItem,
-    task_of,
+    in_words,
 )
 
 # The most characters of arguments, a message or a progress, and of a traceback.
@@ -37,24 +37,24 @@ _CAUSES = {
 }
 
 
-def job_row(item: StoredItem) -> Row:
+def job_row(item: JobDetails) -> Row:
     """Return what identifies a job, or an item that is no job."""
-    return {"id": shown(item.name), "task": shown_text(task_of(item.value)), "try": item.tries}
+    return {"id": shown_text(item.id), "task": shown_text(item.task), "try": item.tries}
 
 
-def running_row(item: StoredItem, progress: bytes | None, *, shows_values: bool) -> Row:
+def running_row(item: JobDetails, *, shows_values: bool) -> Row:
     """Return a running job. Without `shows_values`, only the numbers of its progress are included."""
     row = job_row(item) | {"seconds": item.started and max(time.time() - item.started, 0)}
-    if progress is not None:
-        value = _parsed(progress.removeprefix(TAGGED_RESULT))
+    if item.progress:
+        value = _parsed(item.progress.removeprefix(TAGGED_RESULT))
         row["progress"] = _json_text(value) if shows_values else " · ".join(_numbers_in(value)) or "reported"
     return row | ({"arguments": _arguments(item)} if shows_values else {})
 
 
-def failure_row(item: StoredItem, trace: bytes | None, *, shows_values: bool) -> Row:
-    """Return a failed job. `trace` is the record of its last try."""
-    last_try = parsed if isinstance(parsed := _parsed(trace or b""), dict) else {}
-    reason = str(item.consumer)
+def failure_row(item: JobDetails, *, shows_values: bool) -> Row:
+    """Return a failed job."""
+    last_try = parsed if isinstance(parsed := _parsed(item.last_try), dict) else {}
+    reason = in_words(item.error)
     finished = last_try.get("finished")
     row = job_row(item) | {
         "time": finished if _is_number(finished) else None,
@@ -74,13 +74,13 @@ def _cause(reason: str) -> str:
     return next((cause for start, cause in _CAUSES.items() if reason.startswith(start)), "")
 
 
-def _arguments(item: StoredItem) -> str:
-    match _parsed(item.value) if task_of(item.value) else None:
+def _arguments(item: JobDetails) -> str:
+    match _parsed(item.call) if item.task else None:
         case {"args": list(args), "kwargs": dict(kwargs)}:
             words = [*map(_json_text, args), *(f"{name}={_json_text(it)}" for name, it in kwargs.items())]
             return shown_text(f"({', '.join(words)})", VALUE_MAX)
         case _:
-            return shown(item.value, VALUE_MAX)
+            return shown(item.call, VALUE_MAX)
 
 
 def _numbers_in(progress: object) -> list[str]:

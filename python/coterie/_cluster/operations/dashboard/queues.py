@@ -6,10 +6,15 @@ import contextlib
 import os
 from collections import Counter
 from collections.abc import Iterator
-from urllib.parse import unquote
 
 from coterie._cluster.client.cores import Core
-from coterie._cluster.operations.backlogs import UNREADABLE, QueueState, diagnose_queue, queue_name_pages
+from coterie._cluster.operations.backlogs import (
+    SCAN_MAX,
+    UNREADABLE,
+    QueueState,
+    diagnose_queue,
+    queue_name_pages,
+)
 from coterie._cluster.operations.commands import JobCommands
 from coterie._cluster.operations.dashboard.jobs import VALUE_MAX, failure_row, job_row, running_row
 from coterie._cluster.operations.dashboard.reader import (
@@ -21,20 +26,18 @@ from coterie._cluster.operations.dashboard.reader import (
     shown,
     shown_text,
 )
-from coterie._cluster.recipes.queues.backlog import Layout, StoredItem, task_of
+from coterie._cluster.recipes.queues.messages import JobDetails, ReadDetails, ReadPage
 from coterie._cluster.recipes.queues.survey import Consumer, TaskCounts, oldest_due_age
 
 #: The failures on one page.
 FAILURES = 10
-# The most keys that are read to sort the failures by time, or to find running jobs without the members' index.
+# The most failures that are read to sort them by time.
 _SORTED_MAX = 1000
-# The failures that one request reads with their values.
-_VALUES_PAGE = 100
 # The reasons to wait that only an operator can end.
 _STUCK = frozenset({"paused", "no worker", "refused", "rate key"})
 
-#: The keys of each consumer's items, oldest first; None if they are unknown.
-_Held = dict[str, list[bytes]] | None
+#: The items of each consumer, oldest first; None if they are unknown.
+_Held = dict[str, list[JobDetails]] | None
 
 
 class Queues(Reader):
@@ -81,15 +84,14 @@ class Queues(Reader):
 
     def queue(self, name: str, search: str, page: int, task: str | None = None) -> Row:
         """Return the view of a queue: the tasks that match `search`, and a page of the failures of `task`, or of all."""
-        keys = Layout(name)
         with self._surveying(name) as queue:
             counts = None if task is None else (queue.tasks or {}).get(task)
             return self._summary(queue) | {
                 "task": task and {"name": shown_text(task), "failed": counts.failed if counts else 0},
-                "exists": bool(self._range(keys.prefix, limit=1, keys_only=True)),
+                "exists": bool(self._range(queue.survey.machine.prefix, limit=1, keys_only=True)),
                 "tasks": self._tasks(queue, search),
                 "running_jobs": self._running(queue),
-                "failed_jobs": self._failures(name, page, task),
+                "failed_jobs": self._failures(queue, page, task),
                 "list_command": self._job_commands.jobs(name, task=task),
                 "retry_command": task and self._job_commands.jobs(name, "--retry", task=task),
                 "variables": self._job_commands.variables,
@@ -100,16 +102,16 @@ class Queues(Reader):
     def _surveying(self, name: str) -> Iterator[QueueState]:
         queue = QueueState.read(self._core, name, self._timeout)
         yield queue
-        self.requests += queue.survey.reads
-        self.commands += queue.survey.commands
+        self.requests += queue.survey.machine.reads
 
     def _summary(self, queue: QueueState) -> Row:
         row: Row = {"id": queue.name, "name": shown_text(queue.name), "age": oldest_due_age(queue.tasks)}
         row["consumers"] = None if queue.consumers is None else len(queue.consumers)
         if queue.tasks is None:  # without the index, running items cannot be told from waiting ones
-            keys = Layout(queue.name)
-            waiting, in_lines, failed = map(self._count, (*keys.item_prefixes, keys.failed))
-            return row | {"waiting": waiting and waiting + (in_lines or 0), "failed": failed, "waits_for": {}}
+            row |= {"waiting": None, "failed": None, "waits_for": {}}
+            with contextlib.suppress(*UNREADABLE):
+                row["waiting"], row["failed"], *_ = queue.survey.size()
+            return row
         reasons = Counter[str]()
         for counts in queue.tasks.values():
             reasons.update(counts.waits_for)
@@ -120,11 +122,10 @@ class Queues(Reader):
     def _tasks(self, queue: QueueState, search: str) -> Row | None:
         if queue.tasks is None:
             return None
-        keys = Layout(queue.name)
-        paused = {entry.key for entry in self._range(keys.pauses, limit=_SORTED_MAX, keys_only=True)}
+        paused = set(queue.survey.paused_tasks())
         # A paused task is listed even if it has no jobs.
         idle = TaskCounts(0, 0, 0, 0.0, {}, "")
-        tasks = {unquote(key.removeprefix(keys.pauses)): idle for key in paused} | queue.tasks
+        tasks = dict.fromkeys(paused, idle) | queue.tasks
         names = [name for name in tasks if _matches(name, search)]
         # If there are too many, keep those that need attention. The table itself is sorted by name, so rows stay put.
         names.sort(
@@ -133,29 +134,17 @@ class Queues(Reader):
         rows = []
         for name in sorted(names[:ROWS]):
             row = tasks[name]._asdict() | {"id": name, "name": shown_text(name)}
-            row["paused"] = keys.pause(name) in paused
+            row["paused"] = name in paused
             row["refusal"] = shown_text(tasks[name].refusal, VALUE_MAX) if self._shows_values else ""
             rows.append(row)
         return {"rows": rows, "count": len(names), "more": len(names) > ROWS}
 
     def _held(self, queue: QueueState) -> _Held:
-        """Ask the members' index. That needs the permission to write, so for other users read a short queue instead."""
+        if queue.tasks is not None and not any(it.running for it in queue.tasks.values()):
+            return {consumer.id: [] for consumer in queue.consumers or ()}
         with contextlib.suppress(*UNREADABLE):
-            if queue.tasks is not None and not any(it.running for it in queue.tasks.values()):
-                return {consumer.id: [] for consumer in queue.consumers or ()}
-            if queue.survey.held is not None:
-                return queue.survey.held
-            if queue.tasks and sum(it.waiting + it.running for it in queue.tasks.values()) <= _SORTED_MAX:
-                return {
-                    id: [it.key for it in items] for id, items in queue.survey.items_in_progress().items()
-                }
+            return queue.survey.held(SCAN_MAX)
         return None
-
-    def _items(self, queue: QueueState, consumer: Consumer, keys: list[bytes]) -> list[StoredItem]:
-        """Return those of some items that a consumer still holds."""
-        with contextlib.suppress(*UNREADABLE):
-            return [it for it in map(queue.survey.item, keys) if it and it.consumer == consumer.id]
-        return []
 
     def _workers(self, queue: QueueState, limit: int) -> list[Row]:
         consumers = (queue.consumers or [])[:limit]
@@ -164,8 +153,8 @@ class Queues(Reader):
         for consumer in consumers:
             row: Row = _process(consumer) | {"queue": shown_text(queue.name), "running": None, "jobs": []}
             if held is not None:
-                row["running"] = len(keys := held[consumer.id])
-                row["jobs"] = [*map(job_row, self._items(queue, consumer, keys[:EXAMPLES]))]
+                row["running"] = len(jobs := held[consumer.id])
+                row["jobs"] = [*map(job_row, jobs[:EXAMPLES])]
             rows.append(row)
         return rows
 
@@ -173,51 +162,34 @@ class Queues(Reader):
         """Return the oldest jobs of each worker, the longest-running first."""
         if (held := self._held(queue)) is None:
             return None
-        ranked = [
-            (rank, it, key) for it in queue.consumers or () for rank, key in enumerate(held[it.id][:ROWS])
+        consumers = {consumer.id: consumer for consumer in queue.consumers or ()}
+        ranked = sorted((rank, job.id) for jobs in held.values() for rank, job in enumerate(jobs[:ROWS]))
+        jobs = queue.survey.machine.read_each(ReadDetails, [id for _, id in ranked[:ROWS]])
+        rows = [
+            running_row(job, shows_values=self._shows_values) | {"worker": _process(consumers[job.consumer])}
+            for job in sorted(jobs, key=lambda job: (job.revision, job.id))
+            if job.consumer in consumers
         ]
-        jobs = []
-        for _, consumer, key in sorted(ranked, key=lambda it: it[0])[:ROWS]:
-            jobs += [(item, consumer) for item in self._items(queue, consumer, [key])]
-        keys = Layout(queue.name)
-        rows = []
-        for item, consumer in sorted(jobs, key=lambda it: (it[0].revision, it[0].key)):
-            progress = self._entry(keys.note(item.name.decode(errors="replace"), "progress"))
-            row = running_row(item, progress and progress.value, shows_values=self._shows_values)
-            rows.append(row | {"worker": _process(consumer)})
         return {"rows": rows, "count": sum(map(len, held.values()))}
 
-    def _failures(self, name: str, page: int, task: str | None) -> Row:
+    def _failures(self, queue: QueueState, page: int, task: str | None) -> Row:
         """Return a page of failures, the latest first. Of very many, only those with the lowest ids are considered."""
-        keys = Layout(name)
-        listed = [key for _, key in sorted(self._failure_keys(keys, task), key=lambda it: -it[0])]
-        page = min(page, max(len(listed) - 1, 0) // FAILURES)
+        machine = queue.survey.machine
+        listed: list[JobDetails] = []
+        jobs: list[JobDetails] = []
+        with contextlib.suppress(*UNREADABLE):
+            sample, _ = machine.ask(ReadPage(_SORTED_MAX, ["failed"], task, is_brief=True))
+            listed = sorted(sample, key=lambda job: -job.revision)
+            page = min(page, max(len(listed) - 1, 0) // FAILURES)
+            jobs = machine.read_each(ReadDetails, [job.id for job in listed[page * FAILURES :][:FAILURES]])
         rows = []
-        for entry in filter(None, map(self._entry, listed[page * FAILURES :][:FAILURES])):
-            with contextlib.suppress(*UNREADABLE):
-                item = StoredItem.of(entry)
-                trace = self._entry(keys.traces + item.name)
-                row = failure_row(item, trace and trace.value, shows_values=self._shows_values)
-                job = item.name.decode()
-                actions = "show", "retry", "discard"
-                rows.append(
-                    row | {"commands": {it: self._job_commands.jobs(name, f"--{it}", job) for it in actions}}
-                )
+        for job in (job for job in jobs if job.status == "failed"):
+            commands = {
+                it: self._job_commands.jobs(queue.name, f"--{it}", job.id)
+                for it in ("show", "retry", "discard")
+            }
+            rows.append(failure_row(job, shows_values=self._shows_values) | {"commands": commands})
         return {"rows": rows, "page": page, "first": page * FAILURES, "listed": len(listed)}
-
-    def _failure_keys(self, keys: Layout, task: str | None) -> Iterator[tuple[int, bytes]]:
-        """Yield the revision and the key of each failure. Only a failure's value tells its task."""
-        size = _SORTED_MAX if task is None else _VALUES_PAGE
-        start = keys.failed
-        for _ in range(0, _SORTED_MAX, size):
-            entries = self._range(keys.failed, start=start, limit=size, keys_only=task is None)
-            for entry in entries:
-                with contextlib.suppress(*UNREADABLE):
-                    if task is None or task_of(StoredItem.of(entry).value) == task:
-                        yield entry.mod_revision, entry.key
-            if len(entries) < size:
-                return
-            start = entries[-1].key + b"\0"
 
 
 def _matches(name: str, search: str) -> bool:

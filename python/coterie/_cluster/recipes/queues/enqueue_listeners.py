@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from coterie._cluster.recipes.queues.backlog import Layout
-
-#: Each is called with the keys of a queue, and the names of some of its items.
-enqueue_listeners: list[Callable[[Layout, Sequence[str]], None]] = []
+#: Each is called with the prefix of a queue, and the ids of some of its items.
+enqueue_listeners: list[Callable[[bytes, Sequence[str]], None]] = []
 
 
-def note_enqueued(keys: Layout, names: Sequence[str]) -> None:
+def note_enqueued(prefix: bytes, ids: Sequence[str]) -> None:
     """Tell the listeners of jobs that this process has enqueued."""
     for listener in enqueue_listeners.copy():
-        listener(keys, names)
+        listener(prefix, ids)

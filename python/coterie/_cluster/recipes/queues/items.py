@@ -7,14 +7,60 @@ import logging
 import os
 import warnings
 import weakref
-from collections.abc import Callable
-from typing import Protocol
+from collections.abc import Callable, Iterable
+from datetime import timedelta
+from typing import NamedTuple, Protocol
 
+from coterie._cluster.client.arguments import whole_number
 from coterie._cluster.recipes.copies import Uncopied
-from coterie._cluster.recipes.queues.backlog import ItemEnd, Retries, Return, StoredItem, described
+from coterie._cluster.recipes.queues.messages import (
+    Consumed,
+    Failed,
+    Interrupted,
+    NotStarted,
+    TakenJob,
+    TryEnd,
+    TryOutcome,
+)
+from coterie._cluster.recipes.queues.new_items import checked_delay, due_after
+from coterie._cluster.recipes.queues.reasons import described, storable
 from coterie.exceptions import RequestError, StoppedError
 
 _log = logging.getLogger("coterie.client")
+
+
+class Claim(NamedTuple):
+    """An item that a consumer has taken, and the revision in which it did. The two identify a try."""
+
+    job: TakenJob
+    revision: int
+
+    @property
+    def key(self) -> tuple[str, int]:
+        """The id of the item, and the revision."""
+        return self.job.id, self.revision
+
+    def end(self, outcome: TryOutcome, tries: int) -> TryEnd:
+        """Return the end of this try of an item that has so many in all."""
+        return TryEnd(self.job.id, self.revision, self.job.number, tries, outcome)
+
+
+class Retries:
+    """How often a consumer tries an item, and how long the item waits in between."""
+
+    def __init__(self, tries: int, delays: Iterable[float]) -> None:
+        self.tries = min(whole_number("tries", tries, 1), 1 << 63)
+        self._delays = [checked_delay("retry_delays", delay) for delay in delays] or [0.0]
+
+    def delay_after(self, number: int) -> float:
+        """Return the seconds between the try with this number and the next."""
+        return self._delays[min(number, len(self._delays)) - 1]
+
+    def failure(self, claim: Claim, reason: str, delay: float | timedelta | None = None) -> Failed:
+        """Return the outcome of a try that has failed."""
+        return Failed(
+            storable(reason), due_after(self.delay_after(claim.job.number) if delay is None else delay)
+        )
 
 
 class Requests:
@@ -32,25 +78,25 @@ class ItemsInProgress:
 
     def __init__(self, tries: int) -> None:
         self._tries = tries
-        #: The items, by key and revision.
-        self.items: dict[tuple[bytes, int], StoredItem] = {}
+        #: The items, by `Claim.key`.
+        self.items: dict[tuple[str, int], Claim] = {}
         # The thread or task that owns each item that is on its last try.
-        self._last_tries: dict[tuple[bytes, int], object] = {}
+        self._last_tries: dict[tuple[str, int], object] = {}
         #: The items whose `done` or `give_back` call failed, each with the thread or task that made the call.
         self.unconfirmed = weakref.WeakKeyDictionary[TakenItem, object]()
         #: Whether the client is closing, and gives the items back although the program still works on them.
         self.are_withdrawn = False
 
-    def add(self, item: StoredItem, owner: object) -> None:
+    def add(self, claim: Claim, owner: object) -> None:
         """Record that a thread or task has taken an item."""
-        self.items[item.key, item.revision] = item
-        if item.tries >= self._tries:
-            self._last_tries[item.key, item.revision] = owner
+        self.items[key := claim.key] = claim
+        if claim.job.number >= self._tries:
+            self._last_tries[key] = owner
 
-    def remove(self, item: StoredItem) -> bool:
+    def remove(self, key: tuple[str, int]) -> bool:
         """Forget an item, and return whether it was on its last try."""
-        self.items.pop((item.key, item.revision), None)
-        return self._last_tries.pop((item.key, item.revision), None) is not None
+        self.items.pop(key, None)
+        return self._last_tries.pop(key, None) is not None
 
     def has_last_try(self, owner: object) -> bool:
         """Return whether a thread or task holds an item that is on its last try."""
@@ -80,21 +126,21 @@ class _Consumer(Protocol):
     name: str
     retries: Retries
 
-    def finish_later(self, item: StoredItem, returned: ItemEnd) -> bool: ...
+    def finish_later(self, claim: Claim, outcome: TryOutcome) -> bool: ...
 
 
 class TakenItem(Uncopied):
     """The base class of `WorkItem` in both clients."""
 
-    def __init__(self, queue: _Consumer, stored: StoredItem) -> None:
+    def __init__(self, queue: _Consumer, claim: Claim) -> None:
         self._queue = queue
-        self._stored = stored
-        self.value = stored.value
-        self.tries = stored.tries
+        self._claim = claim
+        self.value = claim.job.call
+        self.tries = claim.job.number
         self._state = ItemState.TAKEN
         self._process = os.getpid()
-        # How the failed call of an unconfirmed item would have given it back; None if that call was `done`.
-        self._decision: ItemEnd = None
+        # How the failed call of an unconfirmed item would have ended its try.
+        self._decision: TryOutcome = Consumed()
 
     def _is_pending(self) -> bool:
         """Return whether this process still has to finish the item or give it back."""
@@ -106,22 +152,24 @@ class TakenItem(Uncopied):
         if self._state is ItemState.ENDED:
             raise RequestError(f"{self!r} was already done or given back: get another item")
 
-    def _ending(self, error: BaseException | None, is_shutdown: Callable[[BaseException], bool]) -> ItemEnd:
-        """Return how the end of a block gives the item back; None if the item is done."""
+    def _ending(
+        self, error: BaseException | None, is_shutdown: Callable[[BaseException], bool]
+    ) -> TryOutcome:
+        """Return how the end of a block ends the try."""
         if self._state is ItemState.UNCONFIRMED:
             return self._decision
         if error is None:
-            return None
+            return Consumed()
         if is_shutdown(error):
-            return Return(self._stored.untried())
-        return self._queue.retries.after_failure(self._stored, described(error))
+            return Interrupted()
+        return self._queue.retries.failure(self._claim, described(error))
 
-    def _end_later(self, returned: ItemEnd) -> None:
+    def _end_later(self, outcome: TryOutcome) -> None:
         """Finish or give back the item in the background.
 
         Garbage collection may never do so, because a variable in the worker's loop may refer to this object forever.
         """
-        if self._state is not ItemState.ENDED and self._queue.finish_later(self._stored, returned):
+        if self._state is not ItemState.ENDED and self._queue.finish_later(self._claim, outcome):
             self._state = ItemState.ENDED
 
     def __del__(self) -> None:
@@ -131,8 +179,7 @@ class TakenItem(Uncopied):
             self._end_later(self._decision)
             return
         queue = self._queue
-        stored = self._stored
-        if queue.finish_later(stored, queue.retries.after_failure(stored, "garbage collected")):
+        if queue.finish_later(self._claim, queue.retries.failure(self._claim, "garbage collected")):
             problem = (
                 "was neither done nor given back, so it goes back to the queue: use it in a with statement"
             )
@@ -143,22 +190,16 @@ class TakenItem(Uncopied):
         return f"{type(self).__name__}({self.value!r}, tries={self.tries})"
 
 
-def stored_item_of(item: TakenItem) -> StoredItem:
-    """Return an item as it is in the cluster."""
-    return item._stored  # noqa: SLF001 - the package's accessor for this private attribute
+def claim_of(item: TakenItem) -> Claim:
+    """Return an item as it was taken."""
+    return item._claim  # noqa: SLF001 - the package's accessor for this private attribute
 
 
 def return_later(item: TakenItem) -> None:
     """Give an item back in the background without using up a try, unless it has ended."""
-    item._end_later(Return(stored_item_of(item).untried()))  # noqa: SLF001 - hidden from users
+    item._end_later(NotStarted())  # noqa: SLF001 - hidden from users
 
 
 def mark_ended(item: TakenItem) -> None:
-    """Record that an item was removed from its queue without a call of its methods."""
+    """Record that an item has ended without a call of its methods."""
     item._state = ItemState.ENDED  # noqa: SLF001 - hidden from users
-
-
-def count_as_try(item: TakenItem, number: int) -> None:
-    """Let an item continue an earlier try, instead of being a new one."""
-    item.tries = number
-    item._stored = stored_item_of(item)._replace(tries=number)  # noqa: SLF001 - hidden from users

@@ -7,34 +7,37 @@ import contextlib
 import time
 from math import inf
 
-from coterie._cluster.client.contexts_sync import Context
-from coterie._cluster.client.values import Entries
-from coterie._cluster.recipes.queues.backlog import Layout
+from coterie._cluster.recipes.queues.machines_sync import QueueMachine
+from coterie._cluster.recipes.queues.messages import ReadPage
 from coterie.exceptions import CompactedError, UnavailableError
 
 
-def await_empty(context: Context, keys: Layout, timeout: float | None) -> bool:
+def await_empty(machine: QueueMachine, timeout: float | None) -> bool:
     """Wait until a read finds no item; return False if `timeout` seconds pass first."""
     end = inf if timeout is None else time.monotonic() + timeout
     # Watch one item, not the whole queue. The keys are random, so about half of the others are finished before that
     # item, and a backlog costs a logarithmic number of requests.
-    entries = _any_item(context, keys)
-    while entries:
+    item = _any_item(machine)
+    while item is not None:
         if (left := end - time.monotonic()) <= 0:
             return False
-        watch = context.core.watch(entries[0].key, False, entries.revision + 1, False)
+        key, revision = item
+        watch = machine.context.core.watch(key, False, revision + 1, False)
         with contextlib.closing(watch), contextlib.suppress(CompactedError, UnavailableError):
             watch.next(None if left == inf else left)
         # The loop needs no pause in an outage, because each failed read has waited for the client's timeout.
         with contextlib.suppress(UnavailableError):
-            entries = _any_item(context, keys)
+            item = _any_item(machine)
     return True
 
 
-def _any_item(context: Context, keys: Layout) -> Entries:
-    """Return the first item; nothing if there was none at one revision."""
-    ordinary, in_lines = keys.item_prefixes
-    while True:
-        entries = context.kv.range(ordinary, limit=1, keys_only=True)
-        with contextlib.suppress(CompactedError):
-            return entries or context.kv.range(in_lines, limit=1, keys_only=True, revision=entries.revision)
+def _any_item(machine: QueueMachine) -> tuple[bytes, int] | None:
+    """Return the key of the first item and a revision at which it was there; None if there was no item at one revision."""
+    after: str | None = ""
+    while after is not None:
+        (jobs, after), revision = machine.ask_with_revision(
+            ReadPage(1, ("waiting", "running"), None, after, True)
+        )
+        if jobs:
+            return machine.prefix + jobs[0].path, revision
+    return None

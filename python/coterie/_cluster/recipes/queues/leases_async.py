@@ -3,22 +3,26 @@
 from __future__ import annotations
 
 import contextlib
+import uuid
 
+from coterie import _coterie
 from coterie._cluster.client.contexts_async import Context
 from coterie._cluster.client.holders import Labels
 from coterie._cluster.client.leases_async import RecipeLease, open_lease
 from coterie._cluster.client.tasks import Mutex, spawn, try_spawn
 from coterie._cluster.recipes.followers_async import persist
-from coterie._cluster.recipes.queues.backlog import Layout, new_consumer_id
+from coterie._cluster.recipes.queues.messages import WorkerProfile
 from coterie.exceptions import QuotaError
 
 
 class ConsumerLease:
     """A consumer's id, and the lease that keeps the key of that id alive."""
 
-    def __init__(self, context: Context, keys: Layout, tries: int, ttl: float, profile: bytes) -> None:
+    def __init__(
+        self, context: Context, prefix: bytes, tries: int, ttl: float, profile: WorkerProfile | None
+    ) -> None:
         self._context = context
-        self._keys = keys
+        self._prefix = prefix
         self._tries = tries
         self._ttl = ttl
         self._profile = profile
@@ -42,7 +46,8 @@ class ConsumerLease:
     async def replace(self) -> str:
         """Announce a new id, and return it; "" if the store is full. The caller holds `changing`."""
         # Use a new id, so that any consumer can take the items that were held under the old id.
-        consumer = new_consumer_id(self._tries)
+        # It ends with the limit of tries, which tells whether the item of a dead consumer still absorbs duplicates.
+        consumer = f"{uuid.uuid4().hex}x{self._tries}"
         self.id = ""
         if (previous := self._lease) is not None:
             self._lease = None
@@ -50,9 +55,10 @@ class ConsumerLease:
         with contextlib.suppress(QuotaError):
             lease = await open_lease(RecipeLease, self._context.core, self._ttl, self._context.timeout)
             try:
-                if self._profile:  # first, because a consumer without one counts as knowing every task
-                    await lease.put_unique(self._keys.profile(consumer), self._profile)
-                await lease.put_unique(self._keys.consumer(consumer), Labels().new())
+                for key, value in _coterie.queue_consumer_keys(
+                    self._prefix, consumer, Labels().new(), self._profile
+                ):
+                    await lease.put_unique(key, value)
             except BaseException:
                 # The key may have been written. Remove it, or other consumers would consider this id alive.
                 try_spawn(lease.release)

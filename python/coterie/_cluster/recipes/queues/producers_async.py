@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
-from coterie._base import simulated
 from coterie._cluster.client.arguments import check_not_applying
 from coterie._cluster.client.contexts_async import Context
-from coterie._cluster.client.cores import STEPS_MAX, Compare, Step
 from coterie._cluster.client.leases_async import NO_LEASES
-from coterie._cluster.client.values import Value
-from coterie._cluster.recipes.queues.backlog import Delay, Layout, StoredItem
+from coterie._cluster.recipes.queues.enqueue_listeners import note_enqueued
+from coterie._cluster.recipes.queues.machines_async import QueueMachine
+from coterie._cluster.recipes.queues.messages import (
+    Enqueue,
+    MarkChanged,
+    NoRoom,
+    ParentEnded,
+    QueueAction,
+    QueueReply,
+    Settle,
+    UnknownArgument,
+)
 from coterie._cluster.recipes.queues.watches_async import Consumers, announce
-from coterie.exceptions import OverloadedError, RequestError, StoppedError
-
-# Each item has two steps: itself and its ticket.
-_TRANSACTION_MAX = STEPS_MAX // 2
+from coterie.exceptions import QuotaError, RequestError, TaskError
 
 
 def check_usable(context: Context) -> None:
@@ -26,83 +29,59 @@ def check_usable(context: Context) -> None:
 
 
 class Producer:
-    """Adds items to a queue, and tells the consumers in the same client at once."""
+    """Changes a queue for others than its consumers, and tells the consumers in the same client at once."""
 
-    def __init__(self, context: Context, keys: Layout, siblings: Consumers) -> None:
-        self._context = context
-        self._kv = context.kv
-        self._keys = keys
+    def __init__(self, machine: QueueMachine, siblings: Consumers) -> None:
+        self.machine = machine
         self.siblings = siblings
 
-    def check_usable(self) -> None:
-        """Raise the exception that `put` would raise for any item."""
-        check_usable(self._context)
+    async def enqueue(self, action: Enqueue) -> tuple[list[str], QueueReply]:
+        """Add the first jobs, and return their ids with the reply. A job that exists already has the id of that one.
 
-    async def put(self, value: Value, priority: int, delay: Delay, key: str | None) -> bytes:
-        """Add an item and return its key. If an item with the same `key` is waiting, return that item's key."""
-        check_usable(self._context)
-        groups = [] if key is None else [self._keys.group(key)]
-        item = self._keys.new_item(value, priority, delay, groups[0] if groups else b"")
-        while True:
-            others, conditions = await self.read_groups(groups)
-            for other in others:
-                if await self.is_waiting(other):
-                    return other.key
-            if await self.add(conditions, self._keys.addition(item)):
-                return item.key
+        Raise an exception if the first job is refused. If a mark has changed, return no ids.
+        """
+        machine = self.machine
+        check_usable(machine.context)
+        reply, revision = await machine.send(action)
+        while reply.is_unfinished and not reply.handled:
+            reply, revision = await machine.send(action._replace(pinned=reply.pinned))
+        if not reply.handled and reply.refusal is not None and not isinstance(reply.refusal, MarkChanged):
+            raise error_of(reply.refusal, reply.free or 0)
+        announce(self.siblings, revision)
+        ids = [job.id for job in action.jobs[: reply.handled]]
+        for position, id in reply.duplicates:
+            ids[position] = id
+        note_enqueued(machine.prefix, ids)
+        if reply.is_unfinished and reply.handled == len(action.jobs):
+            await self.change(Settle())
+        return ids, reply
 
-    async def read_groups(self, groups: Sequence[bytes]) -> tuple[list[StoredItem], list[Compare]]:
-        """Return the items under some prefixes, and the conditions that none has been added or changed since."""
-        items: list[StoredItem] = []
-        conditions: list[Compare] = []
-        for group in groups:
-            entries = await self._kv.range(group)
-            items += map(StoredItem.of, entries)
-            conditions.append(("mod_revision", "<", group, True, entries.revision + 1))
-        return items, conditions
-
-    async def add(self, conditions: Sequence[Compare], steps: Sequence[Step]) -> bool:
-        """Run a transaction that adds an item, and return whether its conditions held."""
-        succeeded, _, revision = await self._context.core.transaction(
-            conditions, steps, [], self._context.timeout
-        )
-        if succeeded:
-            announce(self.siblings, revision)
-        return succeeded
-
-    async def add_alike(self, items: Sequence[StoredItem]) -> int:
-        """Add items that `Layout.new_items` has built, or the first of them if no member takes so many. Return how many."""
-        context = self._context
-        # A simulated test knows the faults of transactions.
-        if (
-            len(items) > _TRANSACTION_MAX
-            and context.capabilities.has_members
-            and simulated.current.process is None
-        ):
-            start = items[0].key.rindex(b"/") + 1
-            pairs = [(item.key[start:], item.value) for item in items]
-            try:
-                *_, revision = await context.core.add_items(
-                    self._keys.prefix, self._keys.shared_by(items[0]), pairs, context.timeout
-                )
-            except (OverloadedError, StoppedError):
-                raise
-            except (
-                RequestError
-            ):  # an earlier format, a role that covers only a part of the queue, or little room
-                pass
-            else:
+    async def change(self, *actions: QueueAction) -> list[QueueReply]:
+        """Carry out some commands, and return their replies. They share the copy of the queue, if they need one."""
+        replies = []
+        with QueueMachine(self.machine.context, self.machine.prefix, self.machine.retention) as machine:
+            for action in actions:
+                reply, revision = await machine.change(action)
                 announce(self.siblings, revision)
-                return len(items)
-        await self.add([], self._keys.addition(*items[:_TRANSACTION_MAX]))
-        return min(len(items), _TRANSACTION_MAX)
+                replies.append(reply)
+        return replies
 
-    async def is_waiting(self, item: StoredItem) -> bool:
-        """Return whether an item is waiting for its next try: no consumer holds it, or its consumer is gone."""
-        if not item.consumer:
-            return True
-        if not item.has_tries_left() or await self._kv.entry(self._keys.consumer(item.consumer)) is not None:
-            return False
-        # Read the item again, because its consumer may have finished it before leaving.
-        entry = await self._kv.entry(item.key)
-        return entry is not None and entry.mod_revision == item.revision
+
+def error_of(refusal: NoRoom | UnknownArgument | ParentEnded, free: int) -> Exception:
+    """Return the error of a job that is not added."""
+    match refusal:
+        case NoRoom(quota):
+            sizes = f", with {free:,} of {quota:,} bytes free" if quota else ""
+            return QuotaError(
+                f"the store is nearly full{sizes}: "
+                "let workers finish the waiting jobs, discard failed ones, raise the members' quota, or lower reserve="
+            )
+        case UnknownArgument(job):
+            return TaskError(
+                f"the job {job} cannot be an argument, because its result is gone or it was discarded: "
+                "pass it on sooner, or raise result_ttl or result_budget"
+            )
+        case _:
+            return TaskError(
+                "this try enqueues no more jobs, because its worker was taken for lost, and its job has ended without it"
+            )

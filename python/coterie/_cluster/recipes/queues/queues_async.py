@@ -13,13 +13,31 @@ from coterie._cluster.client.tasks import is_shutdown, owner
 from coterie._cluster.client.values import Value
 from coterie._cluster.recipes.copies import Uncopied
 from coterie._cluster.recipes.followers_async import Closing
-from coterie._cluster.recipes.queues.backlog import ItemEnd, Return, StoredItem, due_after, unchanged
 from coterie._cluster.recipes.queues.consumers_async import QueueConsumer
-from coterie._cluster.recipes.queues.enqueue_listeners import note_enqueued
 from coterie._cluster.recipes.queues.items import ItemState, TakenItem
 from coterie._cluster.recipes.queues.joining_async import await_empty
-from coterie._cluster.recipes.queues.producers_async import Producer
-from coterie.exceptions import CoterieError, LockLostError, OverloadedError, RequestError
+from coterie._cluster.recipes.queues.machines_async import QueueMachine
+from coterie._cluster.recipes.queues.messages import (
+    Consumed,
+    Discard,
+    Enqueue,
+    Interrupted,
+    NewJob,
+    ReadHeld,
+    ReadSize,
+    Retry,
+    TryOutcome,
+)
+from coterie._cluster.recipes.queues.new_items import (
+    BATCH_MAX,
+    check_size,
+    checked_priority,
+    due_after,
+    new_ids,
+)
+from coterie._cluster.recipes.queues.producers_async import Producer, check_usable
+from coterie._cluster.recipes.queues.reasons import in_words
+from coterie.exceptions import CoterieError, LockLostError
 
 # The `WorkQueue` objects, keyed by the ids of their consumers. A consumer may outlive its `WorkQueue`.
 _queues: weakref.WeakValueDictionary[int, WorkQueue] = weakref.WeakValueDictionary()
@@ -71,7 +89,7 @@ class WorkItem(TakenItem):
         LockLostError
             If the item went to another consumer because this process was disconnected for too long.
         """
-        await self._end(None)
+        await self._end(Consumed())
 
     async def give_back(self, *, delay: float | timedelta | None = None, reason: str = "given back") -> None:
         """Return the item to its position in the queue. After its last try, it moves to the failures instead.
@@ -83,7 +101,7 @@ class WorkItem(TakenItem):
         reason
             The text for `WorkQueue.failure_reasons`, if this was the last try.
         """
-        await self._end(self._queue.retries.after_failure(self._stored, text("reason", reason), delay))
+        await self._end(self._queue.retries.failure(self._claim, text("reason", reason), delay))
 
     async def postpone(self, delay: float | timedelta) -> None:
         """Return the item to the queue for `delay` seconds, without using up a try.
@@ -103,19 +121,19 @@ class WorkItem(TakenItem):
         >>> asyncio.run(main())
         1
         """
-        await self._end(Return(self._stored.untried()._replace(due=due_after(delay))))
+        await self._end(Interrupted(due_after(delay)))
 
-    async def _end(self, returned: ItemEnd) -> None:
+    async def _end(self, outcome: TryOutcome) -> None:
         self._check()
         check_not_applying()
         try:
-            await self._queue.finish(self._stored, returned)
+            await self._queue.finish(self._claim, outcome)
         except LockLostError:
             self._state = ItemState.ENDED  # the item belongs to another consumer now
             raise
         except CoterieError:  # the item is still ours, so the call may be repeated
             if self._is_pending():  # another thread or task may have ended it meanwhile
-                self._decision = returned
+                self._decision = outcome
                 self._state = ItemState.UNCONFIRMED
                 self._queue.in_progress.unconfirmed[self] = owner()
             raise
@@ -128,11 +146,11 @@ class WorkItem(TakenItem):
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if not self._is_pending():
             return
-        returned = self._ending(error, is_shutdown)
+        outcome = self._ending(error, is_shutdown)
         try:
-            await self._end(returned)
+            await self._end(outcome)
         except BaseException as problem:
-            self._end_later(returned)
+            self._end_later(outcome)
             if error is None or not isinstance(problem, CoterieError):
                 raise
             error.add_note(f"giving the item back to the queue also failed: {problem}")
@@ -181,9 +199,8 @@ class WorkQueue(Uncopied, Closing):
 
     def __init__(self, follower: QueueConsumer) -> None:
         self._consumer = follower  # the parameter keeps its released name
-        self._producer = Producer(follower.context, follower.keys, follower.siblings)
-        self._kv = follower.context.kv
-        self._keys = follower.keys
+        self._machine = QueueMachine(follower.context, follower.prefix)
+        self._producer = Producer(self._machine, follower.siblings)
 
     async def put(
         self, value: Value, *, priority: int = 0, delay: float | timedelta = 0.0, key: str | None = None
@@ -202,12 +219,22 @@ class WorkQueue(Uncopied, Closing):
             If an item with this key is already waiting, nothing is added. See "Avoiding duplicates" in :doc:`/objects`.
             The item of a consumer that has died counts as waiting, unless it was on its last try.
         """
-        stored = await self._producer.put(value, priority, delay, key)
-        note_enqueued(self._keys, [stored.rpartition(b"/")[2].decode()])
+        check_usable(self._machine.context)
+        if not isinstance(value, (str, bytes, bytearray, memoryview)):
+            raise TypeError(
+                f"an item must be bytes or str, not {type(value).__name__}; encode it first, for example with json.dumps"
+            )
+        data = value.encode() if isinstance(value, str) else bytes(value)
+        check_size(self._machine.prefix, len(data))
+        item = NewJob(new_ids(1, key)[0], data)
+        await self._producer.enqueue(
+            Enqueue([item], checked_priority(priority), due_after(delay), is_plain=True)
+        )
 
     async def qsize(self) -> int:
         """Return the number of items, including delayed items and items in progress."""
-        return sum([await self._kv.count(prefix) for prefix in self._keys.item_prefixes])
+        count: int = (await self._machine.ask(ReadSize())).queued
+        return count
 
     async def counts(self) -> dict[str, int]:
         """Return the numbers of waiting, running and failed items. Delayed items count as waiting.
@@ -227,19 +254,9 @@ class WorkQueue(Uncopied, Closing):
         >>> asyncio.run(main())
         {'waiting': 0, 'running': 1, 'failed': 0}
         """
-        entries = await self._kv.range(self._keys.consumers, keys_only=True)
-        consumers = {entry.key.rpartition(b"/")[2].decode() for entry in entries}
-        try:
-            members = self._consumer.chooser.members
-            running = sum([len(await members.held(consumer)) for consumer in consumers])
-        except OverloadedError:
-            raise
-        except RequestError:
-            entries = await self._kv.range(self._keys.watched)
-            items = (StoredItem.of(it) for it in entries if it.key.startswith(self._keys.item_prefixes))
-            running = sum(item.consumer in consumers for item in items)
-        failed = await self._kv.count(self._keys.failed)
-        return {"waiting": max(await self.qsize() - running, 0), "running": running, "failed": failed}
+        running = len(await self._machine.ask(ReadHeld()))
+        size = await self._machine.ask(ReadSize())
+        return {"waiting": max(size.queued - running, 0), "running": running, "failed": size.failed}
 
     async def get(self, *, timeout: float | timedelta | None = None) -> WorkItem:
         """Take the next item, waiting until one is available.
@@ -283,7 +300,7 @@ class WorkQueue(Uncopied, Closing):
         []
         """
         wait = wait_timeout(timeout)
-        if not await await_empty(self._consumer.context, self._keys, wait):
+        if not await await_empty(self._machine, wait):
             raise TimeoutError(f"the queue {self._consumer.name!r} still has items after {wait:g} seconds")
 
     async def failures(self) -> list[bytes]:
@@ -309,25 +326,19 @@ class WorkQueue(Uncopied, Closing):
         >>> asyncio.run(main())
         [(b'to: ann', 'given back')]
         """
-        entries = sorted(await self._kv.range(self._keys.failed), key=lambda entry: entry.create_revision)
-        items = [*map(StoredItem.of, entries)]
+        items = await self._machine.read_all(["failed"])
         for item in items:
-            simulated.note_read_failure(item.name.decode())
-        return [(item.value, item.consumer) for item in items]
+            simulated.note_read_failure(item.id)
+        return [(item.call, in_words(item.error)) for item in items]
 
     async def retry_failures(self) -> int:
         """Put all failed items back into the queue with their tries reset, and return how many there were."""
-        count = 0
-        # The oldest first, because a job that has failed for another one would otherwise fail again.
-        for failure in sorted(
-            map(StoredItem.of, await self._kv.range(self._keys.failed)), key=lambda it: it.created
-        ):
-            item = self._keys.revived(failure)
-            note_enqueued(self._keys, [item.name.decode()])
-            steps = self._keys.revival(failure, item)
-            # If several callers retry at once, the condition lets only one of them move the item.
-            count += await self._producer.add([unchanged(failure)], steps)
-        return count
+        ids = await self._failed_ids()
+        # The retry of one job may revive others. If several callers retry at once, each item counts for only one.
+        replies = await self._producer.change(*map(Retry, ids))
+        return len(
+            {notice.job for reply in replies for notice in reply.notices if notice.kind == "added"} & {*ids}
+        )
 
     async def discard_failures(self) -> int:
         """Delete all failed items, and return how many there were.
@@ -346,13 +357,12 @@ class WorkQueue(Uncopied, Closing):
         >>> asyncio.run(main())
         1 []
         """
-        has_unique_jobs = await self._kv.range(self._keys.unique(""), limit=1, keys_only=True)
-        entries = await self._kv.range(self._keys.failed) if has_unique_jobs else []
-        await self._consumer.release_keys([*map(StoredItem.of, entries)])
-        await self._kv.delete(prefix=self._keys.traces)
-        count = await self._kv.delete(prefix=self._keys.failed)
-        await self._consumer.delete_garbage()
-        return count
+        ids = await self._failed_ids()
+        batches = (Discard(ids[at : at + BATCH_MAX]) for at in range(0, len(ids), BATCH_MAX))
+        return sum(reply.changed for reply in await self._producer.change(*batches))
+
+    async def _failed_ids(self) -> list[str]:
+        return [item.id for item in await self._machine.read_all(["failed"], is_brief=True)]
 
     async def close(self) -> None:
         """Stop consuming. Waiting and later calls of `get` raise `StoppedError`.
@@ -375,16 +385,6 @@ def queue_of(consumer: QueueConsumer) -> WorkQueue:
     return _queues.get(id(consumer)) or _queues.setdefault(id(consumer), WorkQueue(consumer))
 
 
-def producer_of(queue: WorkQueue) -> Producer:
-    """Return the part of a queue that adds items."""
-    return queue._producer  # noqa: SLF001 - the package's accessor for this private attribute
-
-
 def consumer_of(queue: WorkQueue) -> QueueConsumer:
     """Return the part of a queue that takes items."""
     return queue._consumer  # noqa: SLF001 - the package's accessor for this private attribute
-
-
-async def end_item(end: ItemEnd, item: WorkItem) -> None:
-    """End an item in a way that its methods do not offer."""
-    await item._end(end)  # noqa: SLF001 - hidden from users

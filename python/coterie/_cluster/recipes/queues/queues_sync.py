@@ -14,13 +14,31 @@ from coterie._cluster.client.threads import is_shutdown, owner
 from coterie._cluster.client.values import Value
 from coterie._cluster.recipes.copies import Uncopied
 from coterie._cluster.recipes.followers_sync import Closing
-from coterie._cluster.recipes.queues.backlog import ItemEnd, Return, StoredItem, due_after, unchanged
 from coterie._cluster.recipes.queues.consumers_sync import QueueConsumer
-from coterie._cluster.recipes.queues.enqueue_listeners import note_enqueued
 from coterie._cluster.recipes.queues.items import ItemState, TakenItem
 from coterie._cluster.recipes.queues.joining_sync import await_empty
-from coterie._cluster.recipes.queues.producers_sync import Producer
-from coterie.exceptions import CoterieError, LockLostError, OverloadedError, RequestError
+from coterie._cluster.recipes.queues.machines_sync import QueueMachine
+from coterie._cluster.recipes.queues.messages import (
+    Consumed,
+    Discard,
+    Enqueue,
+    Interrupted,
+    NewJob,
+    ReadHeld,
+    ReadSize,
+    Retry,
+    TryOutcome,
+)
+from coterie._cluster.recipes.queues.new_items import (
+    BATCH_MAX,
+    check_size,
+    checked_priority,
+    due_after,
+    new_ids,
+)
+from coterie._cluster.recipes.queues.producers_sync import Producer, check_usable
+from coterie._cluster.recipes.queues.reasons import in_words
+from coterie.exceptions import CoterieError, LockLostError
 
 # The `WorkQueue` objects, keyed by the ids of their consumers. A consumer may outlive its `WorkQueue`.
 _queues: weakref.WeakValueDictionary[int, WorkQueue] = weakref.WeakValueDictionary()
@@ -69,7 +87,7 @@ class WorkItem(TakenItem):
         LockLostError
             If the item went to another consumer because this process was disconnected for too long.
         """
-        self._end(None)
+        self._end(Consumed())
 
     def give_back(self, *, delay: float | timedelta | None = None, reason: str = "given back") -> None:
         """Return the item to its position in the queue. After its last try, it moves to the failures instead.
@@ -81,7 +99,7 @@ class WorkItem(TakenItem):
         reason
             The text for `WorkQueue.failure_reasons`, if this was the last try.
         """
-        self._end(self._queue.retries.after_failure(self._stored, text("reason", reason), delay))
+        self._end(self._queue.retries.failure(self._claim, text("reason", reason), delay))
 
     def postpone(self, delay: float | timedelta) -> None:
         """Return the item to the queue for `delay` seconds, without using up a try.
@@ -98,19 +116,19 @@ class WorkItem(TakenItem):
         ...         print(mail.tries)
         1
         """
-        self._end(Return(self._stored.untried()._replace(due=due_after(delay))))
+        self._end(Interrupted(due_after(delay)))
 
-    def _end(self, returned: ItemEnd) -> None:
+    def _end(self, outcome: TryOutcome) -> None:
         self._check()
         check_not_applying()
         try:
-            self._queue.finish(self._stored, returned)
+            self._queue.finish(self._claim, outcome)
         except LockLostError:
             self._state = ItemState.ENDED  # the item belongs to another consumer now
             raise
         except CoterieError:  # the item is still ours, so the call may be repeated
             if self._is_pending():  # another thread or task may have ended it meanwhile
-                self._decision = returned
+                self._decision = outcome
                 self._state = ItemState.UNCONFIRMED
                 self._queue.in_progress.unconfirmed[self] = owner()
             raise
@@ -123,11 +141,11 @@ class WorkItem(TakenItem):
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if not self._is_pending():
             return
-        returned = self._ending(error, is_shutdown)
+        outcome = self._ending(error, is_shutdown)
         try:
-            self._end(returned)
+            self._end(outcome)
         except BaseException as problem:
-            self._end_later(returned)
+            self._end_later(outcome)
             if error is None or not isinstance(problem, CoterieError):
                 raise
             error.add_note(f"giving the item back to the queue also failed: {problem}")
@@ -173,9 +191,8 @@ class WorkQueue(Uncopied, Closing):
 
     def __init__(self, follower: QueueConsumer) -> None:
         self._consumer = follower  # the parameter keeps its released name
-        self._producer = Producer(follower.context, follower.keys, follower.siblings)
-        self._kv = follower.context.kv
-        self._keys = follower.keys
+        self._machine = QueueMachine(follower.context, follower.prefix)
+        self._producer = Producer(self._machine, follower.siblings)
 
     def put(
         self, value: Value, *, priority: int = 0, delay: float | timedelta = 0.0, key: str | None = None
@@ -194,12 +211,20 @@ class WorkQueue(Uncopied, Closing):
             If an item with this key is already waiting, nothing is added. See "Avoiding duplicates" in :doc:`/objects`.
             The item of a consumer that has died counts as waiting, unless it was on its last try.
         """
-        stored = self._producer.put(value, priority, delay, key)
-        note_enqueued(self._keys, [stored.rpartition(b"/")[2].decode()])
+        check_usable(self._machine.context)
+        if not isinstance(value, (str, bytes, bytearray, memoryview)):
+            raise TypeError(
+                f"an item must be bytes or str, not {type(value).__name__}; encode it first, for example with json.dumps"
+            )
+        data = value.encode() if isinstance(value, str) else bytes(value)
+        check_size(self._machine.prefix, len(data))
+        item = NewJob(new_ids(1, key)[0], data)
+        self._producer.enqueue(Enqueue([item], checked_priority(priority), due_after(delay), is_plain=True))
 
     def qsize(self) -> int:
         """Return the number of items, including delayed items and items in progress."""
-        return sum([self._kv.count(prefix) for prefix in self._keys.item_prefixes])
+        count: int = (self._machine.ask(ReadSize())).queued
+        return count
 
     def counts(self) -> dict[str, int]:
         """Return the numbers of waiting, running and failed items. Delayed items count as waiting.
@@ -216,19 +241,9 @@ class WorkQueue(Uncopied, Closing):
         ...         print(mails.counts())
         {'waiting': 0, 'running': 1, 'failed': 0}
         """
-        entries = self._kv.range(self._keys.consumers, keys_only=True)
-        consumers = {entry.key.rpartition(b"/")[2].decode() for entry in entries}
-        try:
-            members = self._consumer.chooser.members
-            running = sum([len(members.held(consumer)) for consumer in consumers])
-        except OverloadedError:
-            raise
-        except RequestError:
-            entries = self._kv.range(self._keys.watched)
-            items = (StoredItem.of(it) for it in entries if it.key.startswith(self._keys.item_prefixes))
-            running = sum(item.consumer in consumers for item in items)
-        failed = self._kv.count(self._keys.failed)
-        return {"waiting": max(self.qsize() - running, 0), "running": running, "failed": failed}
+        running = len(self._machine.ask(ReadHeld()))
+        size = self._machine.ask(ReadSize())
+        return {"waiting": max(size.queued - running, 0), "running": running, "failed": size.failed}
 
     def get(self, *, timeout: float | timedelta | None = None) -> WorkItem:
         """Take the next item, waiting until one is available.
@@ -269,7 +284,7 @@ class WorkQueue(Uncopied, Closing):
         []
         """
         wait = wait_timeout(timeout)
-        if not await_empty(self._consumer.context, self._keys, wait):
+        if not await_empty(self._machine, wait):
             raise TimeoutError(f"the queue {self._consumer.name!r} still has items after {wait:g} seconds")
 
     def failures(self) -> list[bytes]:
@@ -292,25 +307,19 @@ class WorkQueue(Uncopied, Closing):
         ...     print(mails.failure_reasons())
         [(b'to: ann', 'given back')]
         """
-        entries = sorted(self._kv.range(self._keys.failed), key=lambda entry: entry.create_revision)
-        items = [*map(StoredItem.of, entries)]
+        items = self._machine.read_all(["failed"])
         for item in items:
-            simulated.note_read_failure(item.name.decode())
-        return [(item.value, item.consumer) for item in items]
+            simulated.note_read_failure(item.id)
+        return [(item.call, in_words(item.error)) for item in items]
 
     def retry_failures(self) -> int:
         """Put all failed items back into the queue with their tries reset, and return how many there were."""
-        count = 0
-        # The oldest first, because a job that has failed for another one would otherwise fail again.
-        for failure in sorted(
-            map(StoredItem.of, self._kv.range(self._keys.failed)), key=lambda it: it.created
-        ):
-            item = self._keys.revived(failure)
-            note_enqueued(self._keys, [item.name.decode()])
-            steps = self._keys.revival(failure, item)
-            # If several callers retry at once, the condition lets only one of them move the item.
-            count += self._producer.add([unchanged(failure)], steps)
-        return count
+        ids = self._failed_ids()
+        # The retry of one job may revive others. If several callers retry at once, each item counts for only one.
+        replies = self._producer.change(*map(Retry, ids))
+        return len(
+            {notice.job for reply in replies for notice in reply.notices if notice.kind == "added"} & {*ids}
+        )
 
     def discard_failures(self) -> int:
         """Delete all failed items, and return how many there were.
@@ -326,13 +335,12 @@ class WorkQueue(Uncopied, Closing):
         ...     print(mails.discard_failures(), mails.failures())
         1 []
         """
-        has_unique_jobs = self._kv.range(self._keys.unique(""), limit=1, keys_only=True)
-        entries = self._kv.range(self._keys.failed) if has_unique_jobs else []
-        self._consumer.release_keys([*map(StoredItem.of, entries)])
-        self._kv.delete(prefix=self._keys.traces)
-        count = self._kv.delete(prefix=self._keys.failed)
-        self._consumer.delete_garbage()
-        return count
+        ids = self._failed_ids()
+        batches = (Discard(ids[at : at + BATCH_MAX]) for at in range(0, len(ids), BATCH_MAX))
+        return sum(reply.changed for reply in self._producer.change(*batches))
+
+    def _failed_ids(self) -> list[str]:
+        return [item.id for item in self._machine.read_all(["failed"], is_brief=True)]
 
     def close(self) -> None:
         """Stop consuming. Waiting and later calls of `get` raise `StoppedError`.
@@ -355,16 +363,6 @@ def queue_of(consumer: QueueConsumer) -> WorkQueue:
     return _queues.get(id(consumer)) or _queues.setdefault(id(consumer), WorkQueue(consumer))
 
 
-def producer_of(queue: WorkQueue) -> Producer:
-    """Return the part of a queue that adds items."""
-    return queue._producer  # noqa: SLF001 - the package's accessor for this private attribute
-
-
 def consumer_of(queue: WorkQueue) -> QueueConsumer:
     """Return the part of a queue that takes items."""
     return queue._consumer  # noqa: SLF001 - the package's accessor for this private attribute
-
-
-def end_item(end: ItemEnd, item: WorkItem) -> None:
-    """End an item in a way that its methods do not offer."""
-    item._end(end)  # noqa: SLF001 - hidden from users

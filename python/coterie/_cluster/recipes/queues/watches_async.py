@@ -8,19 +8,29 @@ import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from math import inf
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
+from coterie import _coterie
 from coterie._cluster.client.contexts_async import Context
 from coterie._cluster.client.values import Entry, RawEvent
 from coterie._cluster.recipes.followers_async import Follower
-from coterie._cluster.recipes.queues.backlog import Layout
-from coterie._cluster.recipes.queues.scheduling import Offer
 from coterie.exceptions import CoterieError, StoppedError
 
 # A consumer stops watching if this many events arrive without it ever finding the queue empty.
 _EVENTS_MAX = 64
 # The longest wait in seconds before the clock is read again, because the clock may be adjusted.
 _WAIT_MAX = 60.0
+
+
+class Lull(NamedTuple):
+    """What holds when no further item can start."""
+
+    revision: int
+    #: When an item may be able to start although no key changes, in seconds since 1970.
+    due: float
+    #: Whether an item waits until another one has ended, and whether one waits for the end of a pause.
+    awaits_end: bool
+    awaits_resume: bool
 
 
 class _Consumer(Protocol):
@@ -53,9 +63,9 @@ class QueueWatch(Follower):
 
     lingers = True
 
-    def __init__(self, context: Context, keys: Layout, consumer: _Consumer) -> None:
-        super().__init__(context, keys.watched)
-        self._keys = keys
+    def __init__(self, context: Context, prefix: bytes, consumer: _Consumer) -> None:
+        super().__init__(context, _coterie.queue_watched_prefix(prefix))
+        self._whole_prefix = prefix
         # A weak reference avoids a cycle, so that an unused consumer is freed at once, and releases its lease.
         self._consumer = weakref.ref(consumer)
         self.state = WatchState.LISTENING
@@ -78,19 +88,19 @@ class QueueWatch(Follower):
         """The latest known revision that may have let an item start."""
         return max(self.freed_at, self._ended_at)
 
-    def is_current(self, offer: Offer) -> bool:
-        """Return whether no known change may have let an item start since `offer` reported that none could."""
-        return max(self.freed_at, self._ended_at if offer.awaits_end else 0) <= offer.revision
+    def is_current(self, lull: Lull) -> bool:
+        """Return whether no known change may have let an item start since a lull began."""
+        return max(self.freed_at, self._ended_at if lull.awaits_end else 0) <= lull.revision
 
     # Waiting and waking
 
-    async def await_item(self, offer: Offer, timeout: float) -> None:
-        """Wait until an item may have become free after `offer` reported that none was."""
+    async def await_item(self, lull: Lull, timeout: float) -> None:
+        """Wait until an item may have become free after a lull began."""
         with self.changed:
             self.check()
-            self._listen(offer)
-            if self.is_current(offer):
-                with self._sleeping(timeout, offer.due) as wait:
+            self._listen(lull)
+            if self.is_current(lull):
+                with self._sleeping(timeout, lull.due) as wait:
                     await self.changed.wait(wait)
 
     def wake(self, revision: int) -> None:
@@ -146,7 +156,7 @@ class QueueWatch(Follower):
         return await super().handle(batch, failure)
 
     def _take_batch(self, batch: list[RawEvent]) -> None:
-        freed_at, ended_at = self._keys.last_changes(batch)
+        freed_at, ended_at = _coterie.queue_last_changes(self._whole_prefix, batch)
         with self.changed:
             if freed_at > self.freed_at:
                 self.wake(freed_at)
@@ -163,17 +173,17 @@ class QueueWatch(Follower):
         self._replace_watch(revision, is_prefix=False)
         self.state = WatchState.PAUSED
 
-    def _listen(self, offer: Offer) -> None:
-        """Watch the queue, which had no free item for `offer`."""
-        # An older offer of another caller must not end the wait for a newer one.
-        self._awaits_end = offer.awaits_end or (self._awaits_end and self._waiting > 0)
+    def _listen(self, lull: Lull) -> None:
+        """Watch the queue, which has no free item."""
+        # An older lull of another caller must not end the wait for a newer one.
+        self._awaits_end = lull.awaits_end or (self._awaits_end and self._waiting > 0)
         # Only a consumer that has met a pause needs more than the events of items, and gets those of results too.
-        is_too_narrow = self.prefix != self._keys.prefix and "paused" in offer.obstacles.values()
+        is_too_narrow = self.prefix != self._whole_prefix and lull.awaits_resume
         if is_too_narrow:
-            self.prefix = self._keys.prefix
+            self.prefix = self._whole_prefix
         if is_too_narrow or self.state is WatchState.PAUSED:
             self._has_resumed = True
-            self._replace_watch(offer.revision, is_prefix=True)
+            self._replace_watch(lull.revision, is_prefix=True)
             self.state = WatchState.LISTENING
         self._events = 0
 

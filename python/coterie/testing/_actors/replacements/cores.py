@@ -39,13 +39,12 @@ _WRITES = frozenset(
         "compare_and_swap",
         "transaction",
         "limit_rate",
-        "exchange_items",
-        "return_item",
+        "change_queue",
     }
 )
 # The requests whose answers an asyncio task may get late. The others hand over something that a canceled task must give
 # back: a lock, an item of a queue, or the events of a watch.
-_DELAYABLE = (_WRITES - {"exchange_items"}) | {"get", "entry", "range", "time_to_live", "holder", "release"}
+_DELAYABLE = _WRITES | {"get", "entry", "range", "read_queue", "time_to_live", "holder", "release"}
 # The methods that neither wait nor send anything themselves.
 _LOCAL = frozenset({"trouble", "is_closed", "cork"})
 
@@ -187,7 +186,8 @@ class SimulatedCore:
         site, is_internal = simulation.locate(thread)
         simulation.step(thread, site, name, write_timeout)
         # A pause stops all threads alike. Only a slow request can arrive after another thread has given up on it.
-        can_be_slow = to is None and name in _DELAYABLE and simulation.scheduler.has_timed_sibling(thread)
+        is_delayable = name in _DELAYABLE and not (name == "change_queue" and _takes_items(arguments[1]))
+        can_be_slow = to is None and is_delayable and simulation.scheduler.has_timed_sibling(thread)
         if can_be_slow and (delay := simulation.delay_of_answer(thread, site)):
             has_arrived: list[bool] = []
             delay(lambda: has_arrived.append(True))
@@ -200,7 +200,7 @@ class SimulatedCore:
         if self._host:
             thread.requests += 1
             simulation.events.append(event)
-            if to is not None and name in _DELAYABLE:
+            if to is not None and is_delayable:
                 answer.delay = simulation.delay_of_answer(thread, site)
             simulation.scheduler.pass_time(MICROSECOND if simulation.scheduler.is_holding else LATENCY)
         return answer, handle
@@ -385,6 +385,11 @@ class _Watch:
 
         batch = self._core.wait(answer, timeout, cancel)
         return [] if is_canceled else batch
+
+
+def _takes_items(command: Any) -> bool:
+    take = getattr(command.action, "take", None)
+    return take is not None and take.most > 0
 
 
 def _split(how: Any) -> tuple[float, Any]:

@@ -14,7 +14,6 @@ from typing import Any, NamedTuple
 from coterie._base.inspection.frames import callers
 from coterie._cluster.client.cores import PRESENT
 from coterie._cluster.client.keys import encoded
-from coterie._cluster.recipes.queues.backlog import StoredItem
 from coterie.exceptions import CoterieError
 from coterie.testing._actors.replacements.databases.statements import ROWS_MAX, keyword_of
 from coterie.testing._actors.simulator.events import (
@@ -136,7 +135,7 @@ def _deed_of(event: ThreadEvent) -> Deed | None:
     if event.is_internal:
         note = _recipe_note(name, outcome)
         text = (
-            note.replace("took", "taken", 1) if name == "exchange_items" else f"run `{source_of(event.site)}`"
+            note.replace("took", "taken", 1) if note.startswith("took") else f"run `{source_of(event.site)}`"
         )
         return Deed(text, is_write=True) if note else None
     return _read_of(event) or _write_of(event)
@@ -205,11 +204,13 @@ def _sql_note(event: ThreadEvent) -> str:
 
 def _recipe_note(name: str, outcome: Any) -> str:
     """Describe a request of a queue, a counter or another recipe, whose keys mean nothing to the user."""
-    if name == "exchange_items" and outcome and outcome[1]:
-        return f"took {', '.join(shown(StoredItem.of(entry).value) for entry in outcome[1])}"
-    if name == "exchange_items" and outcome and any(outcome[0]):
-        return "the change is stored"
-    is_stored = name in ("transaction", "return_item") and outcome and outcome[0]
+    if name == "change_queue" and outcome:
+        reply = outcome[0]
+        if reply.offer and reply.offer.taken:
+            return f"took {', '.join(shown(job.call) for job in reply.offer.taken)}"
+        is_stored = bool(reply.handled or reply.changed) and "lost" not in reply.ends
+    else:
+        is_stored = name == "transaction" and outcome and outcome[0]
     return "the change is stored" if is_stored else ""
 
 

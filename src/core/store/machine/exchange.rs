@@ -1,4 +1,4 @@
-//! Runs the [scheduler](crate::store::WorkScheduler) of each queue on the store's keys.
+//! The commands and queries of queues in format 11. They are in stored logs, and clients of 0.11.0 send them.
 //!
 //! Taking an item ignores the quota, because only consumers can drain a full store.
 
@@ -9,28 +9,25 @@ use bytes::Bytes;
 
 use super::Store;
 use super::claims::checked_id;
+use super::queues::{limit_of, queue_key};
 use crate::store::contenders::is_contender_key;
 use crate::store::leases::LEASE_WEIGHT;
-use crate::store::scheduler::keys::{self, CONSUMER_PREFIX, ITEM_PREFIXES, NEEDED, OUTCOMES, PREFIXES};
-use crate::store::versions::KeyHistory;
+use crate::store::scheduler::keys::{self, CONSUMER_PREFIX, GUARD, ITEM_PREFIXES, NEEDED, OUTCOMES};
 use crate::store::work::{ItemRecord, TICKETS};
 use crate::store::{
-    CommandOutcome, Finish, JobLinks, KeyRange, NewItems, Put, PutLease, QueueKey, RateLimit, RateRoom,
-    RateRule, Refusable, Revision, SCHEDULER_FROM, StoreCommand, StoreRefusal, TakeRequest, TaskCounts,
-    WorkBatch, WorkChoice, WorkScheduler,
+    CommandOutcome, Finish, JOBS_FROM, JobLinks, KeyRange, NewItems, Put, PutLease, Refusable, Revision,
+    SCHEDULER_FROM, StoreRefusal, TakeRequest, TaskCounts, WorkBatch, WorkChoice, WorkScheduler,
 };
 
 /// The most items that one command adds, finishes or takes.
 pub const BATCH_ITEMS_MAX: u64 = 1024;
-/// The key that is written with each take that other takes depend on. A consumer that chooses from a copy of the keys,
-/// as it does just after an upgrade, compares it, and so notices that its copy is behind.
-const GUARD: &[u8] = b"guard/members";
+/// The lifetime of the key that tells a consumer with a copy of the keys that this copy is behind.
 const GUARD_TTL: Duration = Duration::from_secs(600);
 /// The most keys that one command deletes because no job needs them.
 const GARBAGE_MAX: usize = 1 << 15;
 
 impl Store {
-    /// Executes [`StoreCommand::AddItems`].
+    /// Executes [`StoreCommand::AddItems`](crate::store::StoreCommand::AddItems).
     pub(super) fn add_items(&mut self, queue: &[u8], batch: &NewItems) -> Refusable {
         let NewItems { header, ticket, have_rules, items } = batch;
         self.admit_exchange(queue, &[], items.len() as u64)?;
@@ -48,7 +45,7 @@ impl Store {
         Ok(CommandOutcome::Transaction { succeeded: true, results: Vec::new() })
     }
 
-    /// Executes [`StoreCommand::ExchangeItems`].
+    /// Executes [`StoreCommand::ExchangeItems`](crate::store::StoreCommand::ExchangeItems).
     pub(super) fn exchange_items(
         &mut self,
         queue: &[u8],
@@ -57,6 +54,14 @@ impl Store {
     ) -> Refusable {
         let id = checked_id(&request.consumer)?;
         self.admit_exchange(queue, finishes, request.count)?;
+        if self.semantics() >= JOBS_FROM
+            && request.count > 0
+            && self.with_scheduler(queue, |_, index| {
+                request.profile.is_some() || index.is_old_worker(id.as_bytes())
+            })
+        {
+            return Ok(CommandOutcome::OutdatedWorker);
+        }
         let batch = self.with_scheduler(queue, |store, scheduler| {
             let finished: Vec<_> = finishes.iter().map(|it| store.finish(queue, it, scheduler)).collect();
             store.delete_garbage(queue, scheduler);
@@ -115,7 +120,7 @@ impl Store {
 
     fn delete_garbage(&mut self, queue: &[u8], scheduler: &mut WorkScheduler) {
         for _ in 0..GARBAGE_MAX {
-            let Some(path) = scheduler.garbage().next().cloned() else { break };
+            let Some(path) = scheduler.first_garbage() else { break };
             scheduler.update(&path, None);
             self.delete(&KeyRange::One([queue, &path].concat().into()), false);
         }
@@ -173,27 +178,6 @@ impl Store {
         WorkBatch { taken, exhausted, is_empty, due, awaits_end, obstacles, ..WorkBatch::default() }
     }
 
-    /// Looks at a rate limit that the present caller would be charged to.
-    fn room_for_caller(&self, queue: &[u8], rate: &RateRule) -> RateRoom {
-        // Another worker may have registered the key, so the right to use the queue is not enough.
-        let command = StoreCommand::RateLimit { key: rate.key.clone(), limit: limit_of(rate), cost: 1 };
-        if rate.key.starts_with(queue) || self.deny_command(&command).is_some() {
-            return RateRoom::Unusable;
-        }
-        self.room_of(rate)
-    }
-
-    fn room_of(&self, rate: &RateRule) -> RateRoom {
-        // A request for one unit has all checks that a later one has. Its new state is dropped.
-        match self.decide_rate(&rate.key, limit_of(rate), 1) {
-            Ok((decision, _)) if decision.allowed => {
-                RateRoom::Open(decision.remaining + 1, decision.reset_after)
-            }
-            Ok((decision, _)) => RateRoom::Open(0, decision.retry_after),
-            Err(_) => RateRoom::Unusable,
-        }
-    }
-
     /// Answers [`StoreQuery::Tasks`](crate::store::StoreQuery::Tasks) from the index, which it keeps for the next time.
     pub(super) fn count_tasks(&mut self, queue: &[u8], now: u64) -> Vec<TaskCounts> {
         self.with_scheduler(queue, |store, scheduler| scheduler.count(now, |rate| store.room_of(rate)))
@@ -208,60 +192,4 @@ impl Store {
     pub(super) fn job_links(&mut self, queue: &[u8], name: &[u8]) -> JobLinks {
         self.with_scheduler(queue, |_, scheduler| scheduler.links_of(name))
     }
-
-    /// Calls a function with the scheduler of a queue. The function must not commit.
-    pub(super) fn with_scheduler<T>(
-        &mut self,
-        queue: &[u8],
-        function: impl FnOnce(&mut Self, &mut WorkScheduler) -> T,
-    ) -> T {
-        let known = self.schedulers.remove_entry(queue);
-        let (queue, mut scheduler) =
-            known.unwrap_or_else(|| (queue.into(), self.new_scheduler(queue).into()));
-        let result = function(self, &mut scheduler);
-        if !scheduler.is_unused() {
-            self.schedulers.insert(queue, scheduler);
-        }
-        result
-    }
-
-    /// Reads all keys of a queue into a new index.
-    pub(super) fn new_scheduler(&self, queue: &[u8]) -> WorkScheduler {
-        let mut scheduler = WorkScheduler::default();
-        // The index serves all callers, so it includes every key. Each caller's rights cover the whole queue.
-        for (prefix, _) in PREFIXES {
-            // In the order of their creation, items go to the ends of the index's trees, which stay in the cache.
-            let mut slots: Vec<_> = self.history.under([queue, prefix].concat()).collect();
-            slots.sort_by_cached_key(|slot| slot.latest.origin().create_revision);
-            for slot in slots {
-                scheduler.update(&slot.key[queue.len()..], queue_key(slot));
-            }
-        }
-        scheduler
-    }
-
-    /// Brings the schedulers up to date with the keys that the current command has changed.
-    pub(super) fn schedule_changed_keys(&mut self) {
-        for &key_id in &self.changed_keys {
-            let slot = self.history.slot(key_id);
-            if let Some((queue, ..)) = keys::classify(&slot.key)
-                && let Some(scheduler) = self.schedulers.get_mut(queue)
-            {
-                scheduler.update(&slot.key[queue.len()..], queue_key(slot));
-                if scheduler.is_unused() {
-                    self.schedulers.remove(queue);
-                }
-            }
-        }
-    }
-}
-
-fn queue_key(slot: &KeyHistory) -> Option<QueueKey<'_>> {
-    let version = Some(&slot.latest).filter(|version| !version.is_deletion())?;
-    let origin = version.origin();
-    Some(QueueKey { value: version.value(), created: origin.create_revision, version: origin.count })
-}
-
-const fn limit_of(rate: &RateRule) -> RateLimit {
-    RateLimit { n: rate.n, per: rate.per, fixed_window: false }
 }

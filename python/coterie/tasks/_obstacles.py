@@ -1,33 +1,16 @@
-"""Gives back the jobs that cannot start in a worker, and logs what holds jobs back."""
+"""Decides how long the jobs wait that cannot start in a worker, and logs what holds jobs back."""
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import random
 import time
 from math import inf
 
-from coterie._cluster.client.cores import OUTAGES
-from coterie._cluster.recipes.queues.backlog import (
-    Return,
-    due_after,
-    refused_ticket,
-    unchanged,
-)
-from coterie._cluster.recipes.queues.items import stored_item_of
-from coterie._cluster.recipes.queues.queues_sync import WorkItem, end_item
-from coterie.exceptions import (
-    RequestError,
-)
-from coterie.tasks._events import (
-    error_of,
-    escape_line,
-    escape_lines,
-    log_error,
-)
+from coterie.tasks._events import error_of, log_error
 from coterie.tasks._running import Outcome
 from coterie.tasks._store import JobStore
+from coterie.tasks._texts import escape_line, escape_lines
 
 _log = logging.getLogger("coterie.tasks")
 # A job that cannot start here waits for a tenth of the time that this has lasted, within these bounds in seconds.
@@ -39,7 +22,7 @@ _SPACING = 0.01
 _LOG_INTERVAL = 60.0
 
 
-class Refusals:
+class Obstacles:
     """The jobs of one queue that a worker cannot start."""
 
     def __init__(self, store: JobStore) -> None:
@@ -49,16 +32,6 @@ class Refusals:
         self._last_return = 0.0
         # For each task and each of the scheduler's reasons, when it was last logged.
         self._logged: dict[tuple[str, str], float] = {}
-
-    def refuse(self, item: WorkItem, outcome: Outcome) -> None:
-        """Give back a job that cannot start here. Its ticket keeps its age, and shows the reason."""
-        stored = stored_item_of(item)
-        due = due_after(self._wait_for_obstacle(outcome, self._store.public_id(stored.name.decode())))
-        key = self._store.keys.tickets + stored.name
-        with contextlib.suppress(RequestError, *OUTAGES):  # the log has the reason too
-            ticket = refused_ticket(self._store.client.kv.get(key, b""), due, outcome.reason)
-            self._store.commit([unchanged(stored)], [("put", key, ticket)])
-        end_item(Return(stored.untried()._replace(due=due)), item)  # the time must be the ticket's
 
     def log_obstacles(self, obstacles: dict[str, str]) -> None:
         """Log those of the scheduler's reasons for holding jobs back that need an operator."""
@@ -77,10 +50,10 @@ class Refusals:
                     "jobs of %r wait, because the store is full or this worker may not write %s: "
                     "grant it with `coterie roles grant NAME --read PREFIX --write PREFIX`",
                     task,
-                    "the key of their rate limit" if rule is None else repr(rule[0]),
+                    "the key of their rate limit" if rule is None else repr(rule.key.decode()),
                 )
 
-    def _wait_for_obstacle(self, outcome: Outcome, job: str) -> float:
+    def delay_for(self, outcome: Outcome, job: str) -> float:
         """Log why a job cannot start, and return its delay."""
         now = time.monotonic()
         first, logged = self._obstacles.get(outcome.reason, (now, -_LOG_INTERVAL))

@@ -1,0 +1,94 @@
+"""A try in progress, and the message that ends it."""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Any
+
+from coterie._cluster.recipes.queues.messages import (
+    Done,
+    Dropped,
+    Failed,
+    Interrupted,
+    NotStarted,
+    Postponed,
+    Returned,
+    TryOutcome,
+)
+from coterie._cluster.recipes.queues.new_items import REQUEST_MAX, due_after
+from coterie._cluster.recipes.queues.reasons import storable
+from coterie.tasks._running import LOST_WORKER, Outcome
+from coterie.tasks._values import to_json
+
+if TYPE_CHECKING:
+    from coterie._cluster.recipes.queues.queues_sync import WorkItem
+    from coterie.tasks._settling import Settler
+    from coterie.tasks._store import Attempt
+
+# The bytes that a request leaves for the outcome of a try and for its history.
+_END_MAX = REQUEST_MAX - 2048
+
+
+class Try:
+    """A try that this worker has begun, and has not yet ended."""
+
+    def __init__(self, settler: Settler, item: WorkItem, attempt: Attempt) -> None:
+        self._settler = settler
+        self.attempt = attempt
+        #: The job's item. More follow if the worker loses its lease, and is offered the job again.
+        self.items = [item]
+        #: The name of the task and its number of tries, once the job's process has found the task.
+        self.task = ""
+        self.tries = 0
+        #: Whether the previous try has ended with the loss of its worker.
+        self.follows_loss = False
+        #: Whether the job was canceled while it ran.
+        self.is_stopped = False
+        #: The entry of this try in the job's history.
+        self.record: dict[str, Any] = {"worker": attempt.worker, "started": attempt.started}
+
+    def note_start(self, task: str, tries: int) -> None:
+        """Note that the job's process has found the task."""
+        self.task = task
+        self.tries = tries
+        if self.follows_loss:
+            self.follows_loss = False
+            self._settler.emit(self.attempt.job, task, self.attempt.number - 1, LOST_WORKER, None)
+
+    def restart(self) -> None:
+        """Note that this try begins again, because its process has died."""
+        self.attempt = self.attempt._replace(started=time.time())
+        self.record["started"] = self.attempt.started
+
+    def store_start(self) -> None:
+        """Add this try to the job's history."""
+        self._settler.store_starts([self])
+
+    def is_final(self, outcome: Outcome) -> bool:
+        """Return whether the job fails for good with an outcome."""
+        return outcome.kind == "given up" or (outcome.kind == "failed" and self.attempt.number >= self.tries)
+
+    def outcome_to_store(self, outcome: Outcome, delay: float) -> TryOutcome:
+        """Return an outcome as the queue's machine takes it. `delay` is the time until the job runs again."""
+        if outcome.returned:
+            return Returned(outcome.returned)
+        if outcome.kind == "done":
+            return Done(outcome.result) if outcome.result else Dropped(storable(outcome.reason))
+        due = due_after(delay)
+        if outcome.kind in ("failed", "given up"):
+            brief = {name: value for name, value in self.record.items() if name != "trace"}
+            records = (to_json(self.record), to_json(brief)) if self.is_final(outcome) else ()
+            return Failed(storable(outcome.reason), due, self.is_final(outcome), *records)
+        if outcome.forgets_children:
+            return Postponed(due)
+        if outcome.kind in ("unknown", "not started") or not self.tries:
+            return NotStarted(due, storable(outcome.reason))
+        return Interrupted(due)
+
+    def history(self, other_bytes: int = 0) -> bytes:
+        """Return the tries so far as JSON. If a request cannot hold them and `other_bytes`, tracebacks are left out."""
+        tries = [*self.attempt.history, self.record]
+        history = to_json(tries)
+        if len(history) + other_bytes > _END_MAX:
+            history = to_json([record | {"trace": ""} for record in tries])
+        return history if len(history) + other_bytes <= _END_MAX else to_json([self.record | {"trace": ""}])

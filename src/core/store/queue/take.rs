@@ -1,0 +1,217 @@
+//! Gives a consumer the jobs that the scheduler chooses.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::cascades::Verdict;
+use super::endings::Success;
+use super::job::{Home, Job, Timing};
+use super::lookups::Reading::{Binding, Loose};
+use super::remains::reasons;
+use super::{JobState, JobStatus, NoticeKind, Offer, QueueMachine, Step, Take, TakenJob, Timestamp};
+use crate::store::scheduler::keys::{self, CONSUMER_PREFIX, Note, RESULTS};
+use crate::store::scheduler::{Choosing, Selection};
+use crate::store::work::TICKETS;
+use crate::store::{BATCH_ITEMS_MAX, ChosenItem, RateRoom, TakeRequest, WorkChoice};
+
+/// A take ends with the job at which the calls and results of its reply reach this many bytes.
+const OFFER_BYTES_MAX: usize = 2 << 20;
+/// The most bytes of results that come with one job.
+const ARGUMENT_BYTES_MAX: usize = 1 << 18;
+/// After how long a consumer asks again if a cascade or a handler waits for room, of which no event tells.
+const ROOM_INTERVAL: Duration = Duration::from_secs(2);
+
+impl QueueMachine<'_> {
+    pub(super) fn take_jobs(&mut self, take: &Take) -> Step {
+        let mut offer = Offer::default();
+        let result = self.fill(take, &mut offer);
+        if let Some(only) = &take.only {
+            offer.absent =
+                only.iter().filter(|id| !self.batch.index.is_stored(id.as_bytes())).cloned().collect();
+        }
+        if offer.is_empty && (self.next_pending_handler().is_some() || self.batch.index.has_chores()) {
+            let again = self.now.plus(ROOM_INTERVAL);
+            offer.due = Some(offer.due.map_or(again, |due| due.min(again)));
+        }
+        // A consumer that has got work asks again soon enough.
+        let is_enough = !offer.taken.is_empty();
+        self.reply.offer = Some(offer);
+        if is_enough { Ok(()) } else { result }
+    }
+
+    fn fill(&mut self, take: &Take, offer: &mut Offer) -> Step {
+        // The rate limits get their turns back only after this command.
+        if take.most == 0 || !self.batch.changes.refunds.is_empty() {
+            return Ok(());
+        }
+        let consumer = [CONSUMER_PREFIX, take.consumer.as_bytes()].concat();
+        if !take.consumer.is_empty() && self.batch.peek(&consumer).is_none() {
+            self.batch.depend_on(&consumer);
+            offer.is_expired = true;
+            return Ok(());
+        }
+        let only = take.only.as_deref().map(Selection::Only);
+        let mut is_urgent = only.is_none() && self.is_short_of_room();
+        let mut passed = BTreeSet::new();
+        let mut bytes = 0;
+        loop {
+            let most = take.most.min(BATCH_ITEMS_MAX) - offer.taken.len() as u64;
+            if most == 0 || bytes >= OFFER_BYTES_MAX {
+                return Ok(());
+            }
+            let selection = only.unwrap_or(if is_urgent { Selection::Descendants } else { Selection::All });
+            let choice = self.choose(take, selection, most, OFFER_BYTES_MAX - bytes);
+            // Each path is dealt with once, so that keys which no command has written cannot keep this going.
+            let exhausted = choice.exhausted.iter().map(|path| (path, None));
+            let chosen = exhausted.chain(choice.items.iter().map(|item| (&item.path, Some(item))));
+            let chosen: Vec<_> = chosen.filter(|(path, _)| !passed.contains(*path)).collect();
+            let mut has_ended_any = false;
+            for (path, item) in &chosen {
+                self.begin_step(0)?;
+                if let Some(taken) = self.take_job(take, keys::name_of(path), *item)? {
+                    if !take.consumer.is_empty() {
+                        self.batch.depend_on(&consumer);
+                    }
+                    bytes += taken.call.len()
+                        + taken.arguments.iter().map(|state| state.result.len() + 100).sum::<usize>();
+                    offer.taken.push(taken);
+                } else {
+                    passed.insert((*path).clone());
+                    has_ended_any = true;
+                }
+                if bytes >= OFFER_BYTES_MAX {
+                    return Ok(());
+                }
+            }
+            if has_ended_any {
+                self.continue_cascades()?;
+            } else if !std::mem::take(&mut is_urgent) {
+                let WorkChoice { is_empty, due, awaits_end, obstacles, .. } = choice;
+                (offer.is_empty, offer.due) = (is_empty, due.map(Timestamp));
+                (offer.awaits_end, offer.obstacles) = (awaits_end, obstacles);
+                return Ok(());
+            }
+        }
+    }
+
+    fn choose(&mut self, take: &Take, selection: Selection<'_>, most: u64, bytes_max: usize) -> WorkChoice {
+        let bounds = self.batch.bounds;
+        // Clients that have lost a race choose among more jobs, so that they do not all try the same ones again.
+        let rivals =
+            if bounds.spread == 0 { 1 } else { 2 * self.batch.index.consumers().len().max(1) as u64 };
+        let request = TakeRequest {
+            consumer: Bytes::copy_from_slice(take.consumer.as_bytes()),
+            count: most.min(bounds.keys_max as u64) * rivals,
+            now: self.now.0,
+            tries: take.tries,
+            isolates: take.isolates,
+            ignores_rates: take.ignores_rates,
+            profile: take.profile.as_ref().map(super::WorkerProfile::limits),
+            ..TakeRequest::default()
+        };
+        let choosing =
+            Choosing { selection, profile: take.profile.as_ref(), counts_running: !bounds.refuses_puts };
+        let (keys, turns) = (self.batch.keys, &self.batch.changes.turns);
+        let mut choice =
+            self.batch.index.choose_jobs(&request, bytes_max as u64, choosing, |rate| {
+                match keys.rate_room(rate) {
+                    RateRoom::Open(room, wait) => RateRoom::Open(
+                        room.saturating_sub(turns.get(&rate.key).map_or(0, |(_, count)| *count)),
+                        wait,
+                    ),
+                    RateRoom::Unusable => RateRoom::Unusable,
+                }
+            });
+        if choice.items.len() as u64 > most {
+            let first =
+                choice.items.iter().take_while(|item| item.priority == choice.items[0].priority).count();
+            choice.items.drain(..(bounds.spread % (first as u64).div_ceil(most) * most) as usize);
+            choice.items.truncate(most as usize);
+            choice.is_empty = false;
+        }
+        choice
+    }
+
+    /// Takes a job that was chosen, or fails it if it has no tries left. Returns nothing if it is not to run after all.
+    fn take_job(&mut self, take: &Take, name: &[u8], chosen: Option<&ChosenItem>) -> Step<Option<TakenJob>> {
+        let Some(mut job) = self.batch.live_job(name, Binding) else { return Ok(None) };
+        self.begin_step(job.call.len())?;
+        let follows_loss = !job.consumer.is_empty();
+        if follows_loss && !job.task.is_empty() && self.finish_lost_job(&job)? {
+            return Ok(None);
+        }
+        let Some(chosen) = chosen else {
+            let (kind, reason) = if follows_loss {
+                (NoticeKind::Lost, reasons::LOST)
+            } else {
+                (NoticeKind::Failed, reasons::EXHAUSTED)
+            };
+            return self.fail_unrun(&job, kind, reason.into()).map(|()| None);
+        };
+        let arguments = match self.examine(&job) {
+            Verdict::Run(arguments) => arguments,
+            verdict => return self.obey(job, verdict).map(|()| None),
+        };
+        if self.batch.bounds.refuses_puts && !self.claim_ticket(&job, take) {
+            return Ok(None);
+        }
+        self.obey_limits(chosen);
+        job.tries = job.tries.saturating_add(1);
+        job.consumer.clone_from(&take.consumer);
+        if take.consumer.is_empty() {
+            job.timing = Timing::DueAt(take.until);
+        } else if !job.task.is_empty() || job.home == Home::Ruled {
+            job.timing = Timing::StartedAt(self.now);
+        }
+        self.save(&job);
+        if follows_loss && !job.task.is_empty() {
+            self.note_if_room(name, Note::Error, Bytes::from_static(reasons::LOST.as_bytes()));
+        }
+        let mut bytes = 0;
+        let arguments = arguments.into_iter().take_while(|state| {
+            bytes += state.result.len() + 100;
+            bytes <= ARGUMENT_BYTES_MAX
+        });
+        let (id, depth, arguments) = (job.id(), job.depth(), arguments.collect());
+        let Job { tries: number, task, call, rules, .. } = job;
+        Ok(Some(TakenJob { id, number, depth, task, call, follows_loss, needs: rules.needs, arguments }))
+    }
+
+    /// Finishes a job whose consumer is gone, if one of its tries has succeeded. Returns whether it is finished.
+    fn finish_lost_job(&mut self, job: &Job) -> Step<bool> {
+        // Earlier releases store the result first, and then remove the item.
+        let Some(result) = self.batch.read(RESULTS, &job.name, Loose) else {
+            return self.finish_late_success(job);
+        };
+        let state = JobState { status: JobStatus::Done, result: result.value, ..JobState::default() };
+        self.finish(job, &Success { state, started: job.timing.started(), history: b"" })?;
+        Ok(true)
+    }
+
+    fn obey_limits(&mut self, chosen: &ChosenItem) {
+        if self.batch.bounds.is_optimistic && !chosen.task.is_empty() {
+            self.batch.depend_on(&keys::pause(&chosen.task));
+        }
+        self.is_guarded |= chosen.line.is_some() || chosen.has_concurrency;
+        if let Some(rate) = &chosen.rate {
+            self.batch.changes.turns.entry(rate.key.clone()).or_insert_with(|| (rate.clone(), 0)).1 += 1;
+        }
+    }
+
+    /// In a store that accepts only deletions, the consumer that deletes a job's ticket may run the job.
+    fn claim_ticket(&mut self, job: &Job, take: &Take) -> bool {
+        let ticket = [TICKETS, &job.name].concat();
+        if self.batch.get(&ticket).is_some() {
+            self.batch.delete(&ticket);
+        } else if !self.batch.keys.is_unstored(&job.path()) {
+            // Nothing tells whether that consumer still lives. The others wait for different times.
+            let wait = take.until.since(self.now);
+            let jitter = wait.mul_f64((self.batch.bounds.spread % 1000) as f64 / 1000.0);
+            self.give_back(job.clone(), Some(take.until.plus(jitter)));
+            return false;
+        }
+        true
+    }
+}
