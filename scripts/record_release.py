@@ -308,7 +308,6 @@ def write_parked_jobs(client: Client, home: str) -> None:
     jobs += [paused.enqueue("paused ", "2"), *(limited.enqueue("limited ", number) for number in "012")]
     tasks.work(concurrency=1, burst=True)
     assert [job.status() for job in jobs] == ["waiting", "waiting", "done", "waiting", "waiting"]
-    assert client.kv.count(f"coterie/queue/{home}%20parked/parked/") == 4
     client.kv.put(f"new/{home}/parked job ids", json.dumps([job.id for job in jobs]))
 
 
@@ -335,6 +334,28 @@ def write_since_format_10(client: Client, url: str, secret: Path, home: str) -> 
     write_parked_jobs(client, home)
     for function in (price, stock):
         client.cached(f"{home} shop", ttl=CENTURY)(function)("tea")
+
+
+def write_since_format_11(client: Client, home: str) -> None:
+    """Leave what the scheduler's commands of 0.11.0 have stored. `record_jobs.py` records jobs in all their states."""
+    tasks = Tasks(f"{home} graphs", client, result_ttl=CENTURY / 2, tries=1)
+    adding = tasks.task(add)
+    paused = tasks.task(add, name="paused")
+    paused.pause()
+    done = adding.enqueue(1, 2)
+    tasks.work(concurrency=1, burst=True)
+    first = paused.options(line="ann").enqueue(done, 10)
+    jobs = {
+        "first in line": first,
+        "second in line": adding.options(line="ann").enqueue(2, 3),
+        "blocked": adding.enqueue(first, 100),
+        "failed": adding.enqueue(tasks.task(divide).enqueue(1, 0), 1),
+        # So many that a command adds them, and not a transaction.
+        "last of many": paused.enqueue_many((number, 1) for number in range(65))[-1],
+    }
+    tasks.work(concurrency=1, burst=True)
+    assert [job.status() for job in jobs.values()] == ["waiting", "waiting", "waiting", "failed", "waiting"]
+    client.kv.put(f"new/{home}/graph job ids", json.dumps({name: job.id for name, job in jobs.items()}))
 
 
 def write_django_cache(url: str) -> None:
@@ -399,6 +420,7 @@ def record_cluster(root: Path) -> None:
         write_since_format_8(client, "snapshot")
         write_since_format_9(client, "snapshot")
         write_since_format_10(client, cluster.url, secret_file, "snapshot")
+        write_since_format_11(client, "snapshot")
         caller = multiprocessing.get_context("spawn").Process(
             target=call_and_die, args=(cluster.url, secret_file)
         )
@@ -417,6 +439,7 @@ def record_cluster(root: Path) -> None:
                 write_since_format_8(client, "log")
                 write_since_format_9(client, "log")
                 write_since_format_10(client, cluster.url, secret_file, "log")
+                write_since_format_11(client, "log")
                 command("backup", cluster.url, root / "full.backup", *secret)
                 since = ["--since", root / "base.backup"]
                 command("backup", cluster.url, root / "differential.backup", *since, *secret)
@@ -451,6 +474,7 @@ def write_local(directory: Path) -> None:
         write_since_format_8(client, home)
         write_since_format_9(client, home)
         write_since_format_10(client, url, secret, home)
+        write_since_format_11(client, home)
     write_django_cache(url)
     client.lock("held", ttl=1).acquire()
     os._exit(0)
@@ -566,6 +590,8 @@ VALUES = [
     "coterie.sim.Faults([coterie.sim.Crash(1, start=2.0, length=0.5), coterie.sim.Drop(0.25)])",
     "coterie.tasks.RunningJob('id', 'add', 1, 3)",
     "coterie.tasks.Failure('id', 'add', (1,), {'second': 2}, 3, 'why', 'where')",
+    "coterie.tasks.JobInfo('id', 'failed', 'add', [1], {'second': 2}, 3, progress=0.5, error='why', depends_on=['a'])",
+    "coterie.tasks.TaskCounts(1, 2, 3, 0.5, {'refused': 1}, 'why')",
     "coterie.testing.ActorFault('pause', 'worker-1', step=4, seconds=16.0)",
     "coterie.textbook.LedgerBlock(1, 'hash', 'parent', ('entry',), {'a': 'signature'})",
 ]
@@ -695,6 +721,7 @@ def other_objects(ledger: textbook.Ledger) -> dict[str, Any]:
         *(coordinator, participant, proposer, acceptor, leader, follower, observer),
         textbook.PaxosProposer(["blue", "green"]),
         *textbook_groups(),
+        textbook.play("commit", nodes=3),
     ]
     return {type(each).__name__: each for each in made} | {
         "masked Array": da.ma.masked_less(da.arange(4, chunks=2), 2),

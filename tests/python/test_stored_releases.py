@@ -132,6 +132,14 @@ RELEASES = [
         pickled_values=162,
         local=(3, 574, 576, 1976),
     ),
+    Release(
+        "0.11.0",
+        (5, 746, 748, 2138),
+        None,
+        "line 2313 has the hash 52a07fe433151728e8a0a8d493027c57e92a4745b2857439c42ae02ce1ff6981",
+        pickled_values=165,
+        local=(3, 567, 569, 1957),
+    ),
 ]
 
 
@@ -1045,3 +1053,38 @@ def test_two_cached_functions_of_one_name_have_their_own_results(opened, home):
     assert [each("tea") for each in functions] == [3, 100]
     functions[0].invalidate("tea")
     assert [each("tea") for each in functions] == ["new price", "new stock"]
+
+
+# New in 0.11.0
+
+since_format_11 = pytest.mark.parametrize(
+    "opened",
+    cases((release, source) for release, source in SOURCES if release in RELEASES[8:]),
+    indirect=True,
+    scope="module",
+)
+
+
+@pytest.mark.slow
+@since_format_11
+@in_snapshot_and_log
+def test_jobs_wait_for_their_lines_and_their_dependencies_and_then_run(opened, home):
+    tasks = Tasks(f"{home} graphs", opened.client)
+    tasks.task(lambda first, second: first + second, name="add")
+    paused = tasks.task(lambda first, second: first + second, name="paused")
+    ids = json.loads(opened.client.kv[f"new/{home}/graph job ids"])
+    jobs = [tasks.job(ids[name]) for name in ("first in line", "second in line", "blocked", "last of many")]
+    tasks.work(concurrency=1, burst=True)
+    assert [job.status() for job in jobs] == ["waiting"] * 4
+    paused.resume()
+    tasks.work(concurrency=1, burst=True)
+    assert [job.result(timeout=0) for job in jobs] == [13, 5, 113, 65]
+    with pytest.raises(coterie.TaskError, match=r"depends on the job .*ZeroDivisionError"):
+        tasks.job(ids["failed"]).result(timeout=0)
+    assert tasks.queue.counts() == {"waiting": 0, "running": 0, "failed": 2}
+
+
+@pytest.mark.parametrize("recorded", RELEASES[8:], ids=lambda release: release.version)
+def test_an_experiment_has_its_messages_and_its_decision(recorded):
+    run = pickle.loads(base64.b64decode(recorded.pickles["objects"]["Experiment"]))
+    assert (run.messages, run.decision) == ({"Prepare": 2, "Vote": 2, "Commit": 2}, "committed")

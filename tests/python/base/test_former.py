@@ -23,25 +23,10 @@ DATA = Path(__file__).parents[2] / "data"
 #: The private paths in the pickles of each release that has a record of them.
 RECORDED_PATHS = {
     version: set((DATA / f"release-{version}" / "pickled-paths.txt").read_text().split())
-    for version in ("0.6.0", "0.9.0", "0.10.0")
+    for version in ("0.6.0", "0.9.0", "0.10.0", "0.11.0")
 }
 #: The private paths that pickles of handles and rings may name. A new class that they need gets a public name.
-FROZEN = RECORDED_PATHS["0.10.0"] | {
-    # That release defines these here, although its own pickles name other modules.
-    f"coterie.{module}:{name}"
-    for module, names in {
-        "_cluster.recipes.caches.caches_sync": (
-            "_Cache _Cache.close _Cache.delete _Cache.invalidate _Cache.invalidate_method"
-        ),
-        "_cluster.recipes.caches.results": "Method",
-        "_cluster.recipes.followers_async": "Source",
-        "_cluster.recipes.followers_sync": "Source",
-        "_cluster.recipes.objects.objects_async": "_unpickled",
-        "_cluster.recipes.objects.objects_sync": "_unpickled",
-        "tasks._store": "JobStore TaskSpec _Space",
-    }.items()
-    for name in names.split()
-}
+FROZEN = RECORDED_PATHS["0.11.0"]
 REMEDY = "give a new class a public name; after a move, see CONTRIBUTING.md"
 
 
