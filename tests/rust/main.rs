@@ -26,6 +26,7 @@ mod replica_worlds;
 mod ring;
 mod roles;
 mod scheduler;
+mod scheduler_replay;
 mod shrink;
 mod sim;
 mod store;
