@@ -15,9 +15,7 @@ from support.programs import run_python
 RELEASE = Path(os.environ["COTERIE_LAST_RELEASE"])
 
 #: The programs that must be changed, each with some words of its upgrade step in the changelog.
-UPGRADED: dict[str, str] = {
-    "tests/python/test_tutorial.py": "the same seed may find the bug with another fault"
-}
+UPGRADED: dict[str, str] = {}
 
 #: The programs that pytest runs, each with its arguments. The last two start the tutorial's files and the scripts.
 PROJECTS = {

@@ -86,6 +86,7 @@ class Queue:
         self.app = define(name, recording.client)
         self.tasks = self.app.tasks
         self.ids = answer["ids"]
+        eventually(lambda: not self.tasks.queue.counts()["running"], "a killed worker is not lost")
         #: What the release has told of each job, and what this build told before any job ran.
         self.recorded = answer["jobs"]
         self.opened = describe(self.tasks, [*self.ids.values()])
@@ -158,16 +159,8 @@ def recording(request, tmp_path_factory):
         archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(root)
     if source == "backup":
-        output_of(
-            "-m",
-            "coterie",
-            "restore",
-            root / "jobs.backup",
-            "--data-dir",
-            root / source / "n0",
-            "--name",
-            "n0",
-        )
+        options = ["--data-dir", root / source / "n0", "--name", "n0"]
+        output_of("-m", "coterie", "restore", root / "jobs.backup", *options)
         shutil.copy(root / "member" / "secret", root / source)
     with (
         coterie.Cluster(1, root / source, timeout=TIMEOUT, segment_bytes=1 << 20) as cluster,
@@ -175,14 +168,6 @@ def recording(request, tmp_path_factory):
         contextlib.ExitStack() as stack,
     ):
         processes = [stack.enter_context(running_process(cluster)) for _ in range(PROCESSES)]
-        eventually(
-            lambda: (
-                not any(
-                    b"/live/consumer/" in it.key for it in client.kv.range("coterie/queue/", keys_only=True)
-                )
-            ),
-            "a killed worker is not lost",
-        )
         yield Recording(client, processes, json.loads((root / "jobs.json").read_bytes()), runner)
 
 
