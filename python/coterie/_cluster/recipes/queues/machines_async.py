@@ -8,6 +8,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any, Self
 
 from coterie._cluster.client.contexts_async import Context
+from coterie._cluster.recipes.copies import at_fork
 from coterie._cluster.recipes.queues.enqueue_listeners import note_enqueued
 from coterie._cluster.recipes.queues.messages import (
     JobDetails,
@@ -88,21 +89,11 @@ class QueueMachine:
 
     async def ask_with_revision(self, query: QueueQuery, time_limit: float = inf) -> tuple[Any, int]:
         """Do as `ask` does, and also return a revision up to which the answer includes all changes."""
-        if time.monotonic() >= self._asks_members_at:
-            self.reads += 1
-            try:
-                return await self.context.core.read_queue(self.prefix, query, self.context.timeout)
-            except RequestError as error:
-                if not _is_unsupported(error):
-                    raise
-        self.reads += 1
-        return await self._own_runner().answer(query, time_limit)
+        return await self._ask(query, self.context.timeout, time_limit)
 
     async def ask_briefly(self, query: QueueQuery, timeout: float) -> Any:
         """Do as `ask` does, but wait for members no longer than `timeout` seconds."""
-        if not self.is_on_members:
-            return await self.ask(query)
-        return (await self.context.core.read_queue(self.prefix, query, timeout))[0]
+        return (await self._ask(query, timeout, inf))[0]
 
     async def read_each(self, kind: type[ReadStates | ReadDetails], jobs: Sequence[str]) -> list[Any]:
         """Return the answer for each of some jobs."""
@@ -132,6 +123,17 @@ class QueueMachine:
     def __exit__(self, *_: object) -> None:
         self.close()
 
+    async def _ask(self, query: QueueQuery, timeout: float, time_limit: float) -> tuple[Any, int]:
+        if time.monotonic() >= self._asks_members_at:
+            self.reads += 1
+            try:
+                return await self.context.core.read_queue(self.prefix, query, timeout)
+            except RequestError as error:
+                if not _is_unsupported(error):
+                    raise
+        self.reads += 1
+        return await self._own_runner().answer(query, time_limit)
+
     async def _send_to_members(self, command: QueueCommand) -> tuple[QueueReply, int] | None:
         if not self.is_on_members and time.monotonic() < self._asks_members_at:
             return None
@@ -144,7 +146,7 @@ class QueueMachine:
             return None
         if not self.is_on_members:
             self._asks_members_at = -inf
-            self.close()
+            self._drop_runner()
         return answer
 
     def _own_runner(self) -> SwappingRunner:
@@ -152,7 +154,12 @@ class QueueMachine:
             from coterie._cluster.recipes.queues.swapping_async import SwappingRunner  # members need none
 
             runner = self._runner = SwappingRunner(self.context, self.prefix)
+            at_fork(self, QueueMachine._drop_runner, self.context.core)  # another thread may hold its lock
         return runner
+
+    def _drop_runner(self) -> None:
+        """Let other callers finish with the runner. Its watch ends when the last of them has."""
+        self._runner = None
 
 
 def _is_unsupported(error: RequestError) -> bool:

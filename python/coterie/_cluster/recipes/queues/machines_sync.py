@@ -9,6 +9,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any, Self
 
 from coterie._cluster.client.contexts_sync import Context
+from coterie._cluster.recipes.copies import at_fork
 from coterie._cluster.recipes.queues.enqueue_listeners import note_enqueued
 from coterie._cluster.recipes.queues.messages import (
     JobDetails,
@@ -89,21 +90,11 @@ class QueueMachine:
 
     def ask_with_revision(self, query: QueueQuery, time_limit: float = inf) -> tuple[Any, int]:
         """Do as `ask` does, and also return a revision up to which the answer includes all changes."""
-        if time.monotonic() >= self._asks_members_at:
-            self.reads += 1
-            try:
-                return self.context.core.read_queue(self.prefix, query, self.context.timeout)
-            except RequestError as error:
-                if not _is_unsupported(error):
-                    raise
-        self.reads += 1
-        return self._own_runner().answer(query, time_limit)
+        return self._ask(query, self.context.timeout, time_limit)
 
     def ask_briefly(self, query: QueueQuery, timeout: float) -> Any:
         """Do as `ask` does, but wait for members no longer than `timeout` seconds."""
-        if not self.is_on_members:
-            return self.ask(query)
-        return (self.context.core.read_queue(self.prefix, query, timeout))[0]
+        return (self._ask(query, timeout, inf))[0]
 
     def read_each(self, kind: type[ReadStates | ReadDetails], jobs: Sequence[str]) -> list[Any]:
         """Return the answer for each of some jobs."""
@@ -133,6 +124,17 @@ class QueueMachine:
     def __exit__(self, *_: object) -> None:
         self.close()
 
+    def _ask(self, query: QueueQuery, timeout: float, time_limit: float) -> tuple[Any, int]:
+        if time.monotonic() >= self._asks_members_at:
+            self.reads += 1
+            try:
+                return self.context.core.read_queue(self.prefix, query, timeout)
+            except RequestError as error:
+                if not _is_unsupported(error):
+                    raise
+        self.reads += 1
+        return self._own_runner().answer(query, time_limit)
+
     def _send_to_members(self, command: QueueCommand) -> tuple[QueueReply, int] | None:
         if not self.is_on_members and time.monotonic() < self._asks_members_at:
             return None
@@ -145,7 +147,7 @@ class QueueMachine:
             return None
         if not self.is_on_members:
             self._asks_members_at = -inf
-            self.close()
+            self._drop_runner()
         return answer
 
     def _own_runner(self) -> SwappingRunner:
@@ -153,7 +155,12 @@ class QueueMachine:
             from coterie._cluster.recipes.queues.swapping_sync import SwappingRunner  # members need none
 
             runner = self._runner = SwappingRunner(self.context, self.prefix)
+            at_fork(self, QueueMachine._drop_runner, self.context.core)  # another thread may hold its lock
         return runner
+
+    def _drop_runner(self) -> None:
+        """Let other callers finish with the runner. Its watch ends when the last of them has."""
+        self._runner = None
 
 
 def _is_unsupported(error: RequestError) -> bool:

@@ -10,10 +10,11 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import itertools
 import json
 import random
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from math import ceil, inf
 from typing import Any, cast
 
@@ -33,6 +34,7 @@ from coterie._cluster.recipes.queues.messages import (
     QueueReply,
     RateRule,
 )
+from coterie._cluster.recipes.queues.new_items import REQUEST_MAX
 from coterie._cluster.recipes.rate_decisions_sync import decide, give_back
 from coterie._cluster.recipes.rates import Rate
 from coterie.exceptions import (
@@ -54,6 +56,8 @@ _BACKOFF_MAX = 0.05
 _SILENT_CONFLICTS_MAX = 8
 # The most keys that one request reads.
 _PAGE = 4096
+# Only early releases have accepted larger values. A request that stores one again may be too large.
+_VALUE_MAX = REQUEST_MAX - 1024
 # The members' free space is measured again after this many seconds, or after this part of it was written.
 _MEASURE_INTERVAL = 1.0
 _MEASURE_SHARE = 1 / 64
@@ -66,7 +70,7 @@ class _Run:
         self._prefix = prefix
         self.turns = collections.Counter[RateRule]()
         #: The error with which the store has refused a write, so that it now accepts only deletions.
-        self.refusal: QuotaError | None = None
+        self.refusal: RequestError | None = None
         self.forget_reads()
 
     def forget_reads(self) -> None:
@@ -91,11 +95,12 @@ class SwappingRunner(Follower):
         self._room: tuple[int, int] | None = None
         self._measured_at = -inf
         self._unmeasured = 0.0
+        self._reports_quota = context.capabilities.has_members
 
     def run(self, command: QueueCommand, since: int) -> tuple[QueueReply, int]:
         """Carry out a command that sees all changes up to a revision. Return its reply and its revision.
 
-        If it has changed nothing, the revision is that of the copy, or 0. Nobody may wait for an event that never comes.
+        If it has written nothing, the revision is that of the copy, or 0. Nobody may wait for an event that never comes.
         """
         if answer := self._run_on(self._empty, command):
             return answer
@@ -110,16 +115,21 @@ class SwappingRunner(Follower):
         copy = self._empty
         run = _Run(self.prefix)
         room = self._measure_room()
-        while isinstance(answer := copy.answer(query, run.reads, room), Missing):
+        while True:
+            with self.changed:  # the copy must not be in the middle of a revision
+                answer = copy.answer(query, run.reads, room)
+            if not isinstance(answer, Missing):
+                return answer, run.revision
             if not answer.needs_copy:
                 self._fetch(answer, run)
             elif self.has_started():
+                self._await_revision(self._committed_at)
                 copy = self._copy
+                run.revision = self.revision
             else:
                 copy = _coterie.QueueCopy(self.prefix, STEPS_MAX)
                 entries, run.revision = self._read_queue(time.monotonic() + time_limit)
                 copy.install(entries)
-        return answer, run.revision
 
     def close(self) -> None:
         """Stop following the queue."""
@@ -148,10 +158,10 @@ class SwappingRunner(Follower):
                     self._fetch(plan, run)
                     continue
                 try:
-                    if (revision := self._commit(plan, run)) is not None:
+                    if (revision := self._commit(plan, run, planned_at)) is not None:
                         return _as_of(plan.reply, planned_at, revision), revision or planned_at
-                except QuotaError as error:
-                    if run.refusal is not None:
+                except RequestError as error:
+                    if run.refusal is not None or not _is_unwritable(plan, error):
                         raise
                     run.refusal = error
                     run.forget_reads()
@@ -164,8 +174,8 @@ class SwappingRunner(Follower):
         finally:
             self._give_back([(rate, 0.0) for rate in run.turns.elements()])
 
-    def _commit(self, plan: Plan, run: _Run) -> int | None:
-        """Return the revision of a plan's transaction; 0 if it changes nothing, and None if it does not hold any more."""
+    def _commit(self, plan: Plan, run: _Run, planned_at: int) -> int | None:
+        """Return the revision of a plan's transaction; 0 if it writes nothing, and None if it does not hold any more."""
         prefix = self.prefix
         conditions: list[Compare] = [
             ("mod_revision", "==", prefix + path, False, at) for path, at in plan.unchanged
@@ -181,16 +191,24 @@ class SwappingRunner(Follower):
             return 0
         if not self._take_turns(plan.turns, run):
             return None
-        succeeded, _, revision = self.core.transaction(conditions, steps, [], self.timeout)
+        # If the outcome is unknown, the jobs may have been taken. Whoever gives them back also gives their turns back.
+        turns = dict(plan.turns)
+        run.turns.subtract(turns)
+        try:
+            succeeded, _, revision = self.core.transaction(conditions, steps, [], self.timeout)
+        except (RequestError, UnavailableError):
+            run.turns.update(turns)
+            raise
         if not succeeded:
+            run.turns.update(turns)
             return None
-        run.turns.subtract(dict(plan.turns))
-        if steps:
-            self._committed_at = max(self._committed_at, revision)
+        # Without a write, the store's revision may be that of other keys, for which the copy gets no event.
+        revision = revision if steps else 0
+        self._committed_at = max(self._committed_at, revision)
         for path, value in plan.unstored:
-            self._copy.remember(path, value, revision)
+            self._copy.remember(path, value, revision or planned_at)
         self._give_back(plan.refunds)
-        return revision if steps or plan.unstored else 0
+        return revision
 
     def _recover(self, conflicts: int, end: float, planned_at: int | None) -> None:
         """Wait until another try makes sense. `planned_at` is the revision of the copy, if the plan has used it."""
@@ -239,8 +257,7 @@ class SwappingRunner(Follower):
     def _fetch(self, missing: Missing, run: _Run) -> None:
         """Read what a run lacks."""
         prefix = self.prefix
-        for at in range(0, len(missing.paths), STEPS_MAX):
-            paths = missing.paths[at : at + STEPS_MAX]
+        for paths in _batches_of(missing.paths):
             results, revision = self._read_together([("get", prefix + path, False) for path in paths])
             run.revision = run.revision or revision
             for path, entries in zip(paths, results, strict=True):
@@ -307,8 +324,14 @@ class SwappingRunner(Follower):
     def _measure_room(self) -> tuple[int, int] | None:
         """Return the members' quota and their free bytes. Other backends do not tell theirs."""
         is_stale = self._unmeasured < 0 or time.monotonic() > self._measured_at + _MEASURE_INTERVAL
-        if is_stale and self._context.capabilities.has_members:
-            quota = json.loads(self.core.report(NO_RECORDS, self.timeout))["quota"]
+        if is_stale and self._reports_quota:
+            try:
+                quota = json.loads(self.core.report(NO_RECORDS, self.timeout))["quota"]
+            except (*OUTAGES, StoppedError):
+                raise
+            except RequestError:  # a cluster in memory or in a simulation
+                self._reports_quota = False
+                return None
             free = quota - self._context.status(self.timeout).bytes
             self._room = quota, min(free, (1 << 63) - 1)
             self._measured_at = time.monotonic()
@@ -332,6 +355,29 @@ class SwappingRunner(Follower):
     def _await_revision(self, revision: int) -> None:
         self.wait_until(lambda: self.revision >= revision, _EVENT_TIMEOUT)
         self.wait(revision)
+
+
+def _batches_of(paths: Sequence[bytes]) -> Iterator[list[bytes]]:
+    """Divide paths into requests. Those with the same last part share one, because a value may move between them."""
+    batch: list[bytes] = []
+    for _, group in itertools.groupby(sorted(paths, key=_last_part), _last_part):
+        together = [*group]
+        if len(batch) + len(together) > STEPS_MAX:
+            yield batch
+            batch = []
+        batch += together
+    if batch:
+        yield batch
+
+
+def _last_part(path: bytes) -> bytes:
+    return path.rpartition(b"/")[2]
+
+
+def _is_unwritable(plan: Plan, error: RequestError) -> bool:
+    """Return whether a plan has failed because the store is full, or an earlier release's value is too large."""
+    is_large = any(len(value) > _VALUE_MAX for _, (value, _) in plan.puts)
+    return isinstance(error, QuotaError) or (is_large and type(error) is RequestError)
 
 
 def _as_of(reply: QueueReply, planned_at: int, revision: int) -> QueueReply:
