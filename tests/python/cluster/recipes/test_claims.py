@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
+import itertools
 import queue
 import random
 import threading
@@ -22,13 +23,14 @@ import coterie
 import coterie.aio
 from coterie import _coterie
 from coterie._cluster.recipes import copies
-from coterie._cluster.recipes.queues import choosers_sync as choosers, watches_sync as watches
-from coterie._cluster.recipes.queues.backlog import Layout, StoredItem
+from coterie._cluster.recipes.queues import watches_sync as watches
 from coterie._cluster.recipes.queues.items import ItemState
-from coterie._cluster.recipes.queues.scheduling import Backlog, Offer
+from coterie._cluster.recipes.queues.messages import ReadHeld, Settle, Take, TakenJob
 from coterie.client import Client
 from support.cluster.runners import any_runner_fixture  # noqa: F401 - a fixture
 from support.waiting import eventually
+
+from .stored_items import PREFIX, Copy, StoredItem, send
 
 HOME, COUNT = "coterie/queue/jobs/", 40
 LIVE = f"{HOME}live/"
@@ -72,12 +74,12 @@ def numbers(start: int = 0) -> list[bytes]:
     return [b"%d" % number for number in range(start, COUNT)]
 
 
-def request(consumer: str, now: int = 0, *, isolates: bool = False) -> Any:
-    return consumer, 1, now * 10**6, 9_500_000, 3, isolates, False, b""
+def request(consumer: str, *, isolates: bool = False) -> Settle:
+    return Settle(take=Take(consumer, 1, 3, 9.5, isolates))
 
 
-def claim(client: Any, consumer: str) -> StoredItem | None:
-    return next(iter(Offer.of(client._core.exchange_items(HOME, [], request(consumer), 30.0)).taken), None)
+def claim(client: Any, consumer: str) -> TakenJob | None:
+    return next(iter(send(client, request(consumer)).offer.taken), None)
 
 
 def die(jobs: Any, *items: Any) -> None:
@@ -94,34 +96,37 @@ def check_offer(client: Any, name: str, now: int, isolates: bool) -> bool:
     items = sorted(map(StoredItem.of, entries))
     alive = {each for each in "abc" if f"{LIVE}consumer/{each}" in client.kv}
     own = [item for item in items if item.consumer == name != ""]
-    held = client._core.held_items(HOME, name, 30.0)[0]
-    assert [entry[0] for entry in held] == sorted(item.key for item in own)
+    held = client._core.read_queue(PREFIX, ReadHeld(name), 30.0)[0]
+    assert [item.id for item in held] == [item.id for item in sorted(own, key=lambda item: item.revision)]
     free = [item for item in items if item.consumer not in alive]
     due = min((item.due for item in free if item.due > now), default=inf)
     if isolates and any(item.tries >= 3 for item in own):
         free = [item for item in free if not item.consumer or item.tries != 2]
-    first = next((item for item in free if item.due <= now), None)
-    copy = Backlog(Layout("jobs"))
-    copy.add(client.kv.range(LIVE))
-    answer = Offer.of(client._core.exchange_items(HOME, [], request(name, now, isolates=isolates), 30.0))
+    free = [item for item in free if item.due <= now]
+    exhausted = [*itertools.takewhile(lambda item: item.tries >= 3, free)]
+    first = next(iter(free[len(exhausted) :]), None)
+    planned = Copy().install(client.kv.range(HOME)).reply_to(request(name, isolates=isolates), now)
+    reply = send(client, request(name, isolates=isolates), now)
+    answer = reply.offer
+    assert (planned.offer, planned.notices) == (answer, reply.notices)
     if name and name not in alive:
-        assert answer.is_expired
-    elif first is None:
-        assert (answer.is_empty, answer.taken, min(answer.due, 1e9)) == (True, [], min(due, 1e9))
-    elif first.tries >= 3:
-        assert answer.exhausted == [first]
-        assert client._core.return_item(HOME, first.name, first.revision, b"why\n", True, 30.0)[0]
-        assert client.kv[f"{HOME}failed/{first.name.decode()}"] == b"why\n" + first.value
-        assert first.key not in client.kv
+        assert (answer.is_expired, answer.taken) == (True, ())
+        return False
+    assert [notice.job for notice in reply.notices] == [item.id for item in exhausted]
+    for item in exhausted:
+        assert StoredItem.of(client.kv.entry(f"{HOME}failed/{item.id}")).value == item.value
+        assert item.key not in client.kv
+        client.kv.delete(f"{HOME}failed/{item.id}")  # so that its name can be used again
+    if first is None:
+        assert (answer.is_empty, answer.taken, min(answer.due or inf, 1e9)) == (True, (), min(due, 1e9))
     else:
         changes = {"consumer": name} if name else {"consumer": "", "due": 9.5}
         expected = first._replace(tries=first.tries + 1, revision=entries.revision + 1, **changes)
-        assert answer.taken == [expected]
-        assert not name or client.kv[expected.key] == expected.record()
-    if not answer.is_expired:
-        chosen, exhausted, _ = copy.choose(request(name, now, isolates=isolates), {})
-        assert [each.item for each in chosen] + exhausted == [first] * bool(first)
-    return bool(answer.taken)
+        assert [(job.id, job.number, job.call) for job in answer.taken] == [
+            (first.id, expected.tries, first.value)
+        ]
+        assert StoredItem.of(client.kv.entry(first.key)) == expected
+    return first is not None
 
 
 @pytest.mark.slow
@@ -162,7 +167,7 @@ def test_a_busy_consumer_keeps_no_copy_and_follows_no_events_until_it_waits_agai
     jobs = with_backlog(client)
     assert drain(jobs) == numbers()
     eventually(lambda: jobs._consumer.watch.state is watches.WatchState.PAUSED)
-    assert isinstance(jobs._consumer.chooser.current, choosers.MemberChooser)
+    assert jobs._consumer.machine._runner is None
     with ThreadPoolExecutor(1) as threads, coterie.connect(client._url, timeout=30) as other:
         waiting = threads.submit(take, jobs, 30)
         eventually(lambda: jobs._consumer.watch._waiting)
@@ -309,13 +314,14 @@ def test_a_claim_without_an_answer_strands_nothing_and_is_no_try(client: Client,
             for value in ("first", *range(COUNT)):
                 await jobs.put(str(value))
             await (await jobs.get()).done()
-            claim = web._core.exchange_items
+            claim = web._core.change_queue
 
             async def without_answer(*arguments: Any) -> None:
-                assert await claim(*arguments)
+                web._core.change_queue = claim  # type: ignore[attr-defined]
+                assert (await claim(*arguments))[0].offer.taken
                 raise asyncio.CancelledError
 
-            web._core.exchange_items = without_answer  # type: ignore[attr-defined]
+            web._core.change_queue = without_answer  # type: ignore[attr-defined]
             with pytest.raises(asyncio.CancelledError):
                 await jobs.get()
             while not closes and any(
@@ -377,7 +383,7 @@ def test_a_claim_needs_the_rights_to_read_and_to_write_the_whole_queue() -> None
             ):
                 item = claim(client, consumer)
         assert item is not None
-        assert item.value == b"0"
+        assert item.call == b"0"
 
 
 @pytest.mark.slow

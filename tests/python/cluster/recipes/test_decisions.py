@@ -1,4 +1,4 @@
-"""The classes that decide for objects, queues and services. They need no cluster, and take the time as a number."""
+"""The classes that decide for objects and services. They need no cluster, and take the time as a number."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ from coterie._cluster.recipes.objects.outbox import Writer
 from coterie._cluster.recipes.objects.records import Saved, Snapshot, latest_migration
 from coterie._cluster.recipes.objects.replicas import Replica
 from coterie._cluster.recipes.objects.snapshots import Progress
-from coterie._cluster.recipes.queues.backlog import Layout, Retries
 from coterie._cluster.recipes.rosters import Roster
 from coterie.balance import RoundRobin
 from support.cluster.internals import storing_calls
@@ -200,17 +199,6 @@ def test_an_incomplete_migration_is_passed_over() -> None:
         saved = latest_migration(keys(1) + later)
         assert saved is not None
         assert saved.data == bytes([expected]) * (records.PART + 1)
-
-
-def test_an_item_fails_in_its_last_try_and_is_revived_with_its_key() -> None:
-    keys, retries = Layout("jobs"), Retries(2, [0])
-    item = keys.new_item("job", 0, 0.0, group := keys.group("user/7"))
-    first, last = (retries.after_failure(item._replace(tries=tries), "why") for tries in (1, 2))
-    assert (first.has_failed, last.has_failed, last.item.consumer) == (False, True, "why")
-    revived = keys.revived(last.item._replace(key=keys.failed + item.name))
-    assert revived._replace(key=item.key) == item
-    assert revived.key != item.key
-    assert revived.key.startswith(group)
 
 
 @pytest.mark.parametrize("is_down", [False, True])

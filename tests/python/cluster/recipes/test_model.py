@@ -23,11 +23,11 @@ import pytest
 import coterie
 import coterie.aio
 from coterie._cluster.recipes.objects import definitions, histories
-from coterie._cluster.recipes.queues.choosers_async import MemberChooser
 from coterie._cluster.recipes.queues.queues_async import WorkQueue
 from coterie._cluster.recipes.queues.watches_async import QueueWatch
 from support.cluster.internals import storing_calls
 from support.cluster.quota import fill_store, make_room
+from support.cluster.runners import any_runner_fixture  # noqa: F401 - a fixture
 
 pytestmark = pytest.mark.ci
 
@@ -339,18 +339,12 @@ class Run:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("members_choose", [False, True])
+@pytest.mark.usefixtures("any_runner")
 @pytest.mark.parametrize("seed", SEEDS)
 def test_the_recipes_do_what_the_model_does(
-    seed: int, members_choose: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(histories, "COMMANDS_MIN", 8)
-    if not members_choose:
-
-        async def refuse(*_: object, **_named: object) -> None:
-            raise coterie.RequestError("the request is malformed")
-
-        monkeypatch.setattr(MemberChooser, "take", refuse)
     asyncio.run(Run(seed, tmp_path).run())
 
 

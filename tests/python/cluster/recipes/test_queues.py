@@ -21,13 +21,16 @@ import pytest
 import coterie
 import coterie.aio
 from coterie._cluster.recipes import copies
-from coterie._cluster.recipes.queues import leases_sync as leases
 from coterie._cluster.recipes.queues.consumers_async import QueueConsumer
 from coterie._cluster.recipes.queues.items import ItemState
+from coterie._cluster.recipes.queues.messages import Settle, Take
 from coterie.client import Client, WorkItem
+from support.cluster.queue_keys import queue_key
 from support.cluster.runners import any_runner_fixture, run_in_client  # noqa: F401 - a fixture
 from support.programs import client_program
 from support.waiting import eventually
+
+from .stored_items import send
 
 Connect = Callable[[], Client]
 
@@ -37,6 +40,7 @@ def take(jobs: Any, timeout: float | None = 30) -> tuple[bytes, int]:
         return job.value, job.tries
 
 
+@pytest.mark.usefixtures("any_runner")
 def test_waiting_consumers_wake_for_delayed_items(connect: Connect) -> None:
     jobs, producer = connect().queue("jobs"), connect().queue("jobs")
     with ThreadPoolExecutor(3) as threads, jobs:
@@ -48,6 +52,7 @@ def test_waiting_consumers_wake_for_delayed_items(connect: Connect) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("any_runner")
 def test_a_poll_sees_the_puts_of_its_own_client(cluster: coterie.Cluster) -> None:
     name = str(uuid.uuid4())
     with cluster.connect(timeout=30) as client:
@@ -70,7 +75,9 @@ def test_a_get_that_is_cancelled_while_it_claims_from_a_copy_strands_nothing_and
             await worker.queue("jobs").put("job")
             transaction, jobs = web._core.transaction, web.queue("jobs")
 
-            async def without_answer(*arguments: Any) -> None:
+            async def without_answer(*arguments: Any) -> Any:
+                if all(step[0] == "get" for step in arguments[1]):
+                    return await transaction(*arguments)
                 web._core.transaction = transaction  # type: ignore[attr-defined]
                 await transaction(*arguments)
                 raise asyncio.CancelledError
@@ -144,6 +151,7 @@ def test_an_item_whose_consumer_dies_in_a_full_store_comes_again(tmp_path: Path)
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("any_runner")
 def test_each_item_that_put_accepts_can_be_delivered(connect: Connect) -> None:
     client = connect()
     jobs, size = client.queue("jobs", tries=2), 3 << 19
@@ -163,6 +171,7 @@ def test_each_item_that_put_accepts_can_be_delivered(connect: Connect) -> None:
     assert len(take(client.queue("jobs", ttl=0.2))[0]) == (3 << 19) - 200
 
 
+@pytest.mark.usefixtures("any_runner")
 def test_the_pause_between_tries_grows(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
     now = [1000.0]
     monkeypatch.setattr(time, "time", lambda: now[0])
@@ -190,6 +199,7 @@ def test_the_pause_between_tries_grows(connect: Connect, monkeypatch: pytest.Mon
             connect().queue("jobs", retry_delays=wrong)  # type: ignore[arg-type]
 
 
+@pytest.mark.usefixtures("any_runner")
 def test_an_orderly_shutdown_uses_up_no_try(connect: Connect) -> None:
     jobs = connect().queue("jobs", tries=1)
     jobs.put("job")
@@ -204,6 +214,20 @@ def test_an_orderly_shutdown_uses_up_no_try(connect: Connect) -> None:
     assert take(jobs) == (job.value, 1)
 
 
+@pytest.mark.usefixtures("any_runner")
+def test_an_item_that_has_failed_is_revived_with_its_key(connect: Connect) -> None:
+    jobs = connect().queue("jobs", tries=2)
+    jobs.put("first", key="user/7", priority=-1)
+    jobs.put("other")
+    for failures in ([], [(b"first", "why")]):
+        jobs.get(timeout=0).give_back(reason="why")
+        assert jobs.failure_reasons() == failures
+    assert jobs.retry_failures() == 1
+    jobs.put("second", key="user/7")
+    assert [take(jobs, 0), take(jobs, 0), jobs.qsize()] == [(b"first", 1), (b"other", 1), 0]
+
+
+@pytest.mark.usefixtures("any_runner")
 def test_items_with_the_same_key_wait_only_once(connect: Connect) -> None:
     rivals = [connect().queue("jobs") for _ in range(8)]
     with ThreadPoolExecutor(8) as threads:
@@ -221,28 +245,32 @@ def test_items_with_the_same_key_wait_only_once(connect: Connect) -> None:
     ("tries", "is_earlier_release", "expected"),
     [(2, False, [(b"first", 2)]), (1, False, [(b"second", 1)]), (2, True, [(b"first", 2), (b"second", 1)])],
 )
+@pytest.mark.usefixtures("any_runner")
 def test_the_item_of_a_dead_consumer_keeps_its_key_if_it_gets_another_try(
     connect: Connect,
-    monkeypatch: pytest.MonkeyPatch,
     tries: int,
     is_earlier_release: bool,
     expected: list[tuple[bytes, int]],
 ) -> None:
-    if is_earlier_release:
-        monkeypatch.setattr(leases, "new_consumer_id", lambda _: uuid.uuid4().hex)
-    producer, dying = connect().queue("jobs", tries=9), connect().queue("jobs", tries=tries)
+    client = connect()
+    producer, dying = client.queue("jobs", tries=9), connect().queue("jobs", tries=tries)
     producer.put("first", key="page/1")
-    job = dying.get(timeout=30)
-    # All that the cluster sees of a death.
-    job._state = ItemState.ENDED
-    assert dying._consumer.lease._lease is not None
-    dying._consumer.lease._lease.release()
+    if is_earlier_release:  # whose ids have no limit of tries
+        client.kv[key := queue_key("jobs", "live/consumer/earlier")] = ""
+        assert send(client, Settle(take=Take("earlier", 1, tries, 0))).offer.taken
+        client.kv.delete(key)
+    else:
+        # All that the cluster sees of a death.
+        dying.get(timeout=30)._state = ItemState.ENDED
+        assert dying._consumer.lease._lease is not None
+        dying._consumer.lease._lease.release()
     producer.put("second", key="page/1")
     heir = connect().queue("jobs", tries=tries)
     assert [take(heir) for _ in expected] == expected
     assert heir.qsize() == 0
 
 
+@pytest.mark.usefixtures("any_runner")
 def test_a_closed_queue_finishes_its_items_and_leaves_nothing(connect: Connect) -> None:
     client, before = connect(), set(threading.enumerate())
     jobs = client.queue("jobs")
@@ -259,6 +287,7 @@ def test_a_closed_queue_finishes_its_items_and_leaves_nothing(connect: Connect) 
 
 
 @pytest.mark.parametrize("last_step", ["close", "done"])
+@pytest.mark.usefixtures("any_runner")
 def test_a_queue_that_closes_does_not_give_back_the_item_that_get_is_returning(
     last_step: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -268,7 +297,7 @@ def test_a_queue_that_closes_does_not_give_back_the_item_that_get_is_returning(
             jobs.put("job")
         earlier = jobs.get()
         consumer = jobs._consumer
-        add, settle = consumer.in_progress.add, consumer._settle
+        add, settle = consumer.in_progress.add, consumer._await_requests
         is_taken, is_settling = threading.Event(), threading.Event()
 
         def add_late(*arguments):
@@ -281,7 +310,7 @@ def test_a_queue_that_closes_does_not_give_back_the_item_that_get_is_returning(
             settle()
 
         monkeypatch.setattr(consumer.in_progress, "add", add_late)
-        monkeypatch.setattr(consumer, "_settle", report_and_settle)
+        monkeypatch.setattr(consumer, "_await_requests", report_and_settle)
         getting = threads.submit(jobs.get)
         assert is_taken.wait(30)
         for step in (earlier.done, jobs.close) if last_step == "close" else (jobs.close, earlier.done):
@@ -291,6 +320,7 @@ def test_a_queue_that_closes_does_not_give_back_the_item_that_get_is_returning(
         assert client.queue("jobs").qsize() == 0
 
 
+@pytest.mark.usefixtures("any_runner")
 def test_an_item_that_a_closing_client_gave_back_is_not_reported_as_lost() -> None:
     async def finish_while_closing(steps: int) -> None:
         async with coterie.aio.connect("memory:") as client:
@@ -311,6 +341,7 @@ def test_an_item_that_a_closing_client_gave_back_is_not_reported_as_lost() -> No
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("any_runner")
 def test_queues_that_nobody_refers_to_leave_nothing(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -324,7 +355,7 @@ def test_queues_that_nobody_refers_to_leave_nothing(
 
 
 def test_the_work_for_an_item_does_not_grow_with_the_waiting_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
-    looks, ask = [0], QueueConsumer._ask
+    looks, ask = [0], QueueConsumer._request
 
     def counted(*arguments: Any) -> Any:
         looks[0] += 1
@@ -342,7 +373,7 @@ def test_the_work_for_an_item_does_not_grow_with_the_waiting_tasks(monkeypatch: 
             workers = [asyncio.create_task(work()) for _ in range(500)]
             while len(jobs._consumer.watch.changed._waiting) < 500:
                 await asyncio.sleep(0.001)
-            monkeypatch.setattr(QueueConsumer, "_ask", counted)
+            monkeypatch.setattr(QueueConsumer, "_request", counted)
             for number in range(20):
                 await jobs.put("job", delay=number % 2 / 100)
                 await done.get()
@@ -357,14 +388,14 @@ def test_the_work_for_an_item_does_not_grow_with_the_waiting_tasks(monkeypatch: 
 def test_a_waiting_get_outlasts_an_outage_but_not_its_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     with coterie.connect("memory:", timeout=30) as client:
         jobs, errors = client.queue("jobs"), [coterie.UnavailableError("no quorum") for _ in range(3)]
-        claim = jobs._consumer._ask
+        claim = jobs._consumer.machine.send
 
         def claim_after_outage(*arguments: Any) -> Any:
             if errors:
                 raise errors.pop()
             return claim(*arguments)
 
-        monkeypatch.setattr(jobs._consumer, "_ask", claim_after_outage)
+        monkeypatch.setattr(jobs._consumer.machine, "send", claim_after_outage)
         jobs.put("job")
         with pytest.raises(coterie.UnavailableError):
             jobs.get(timeout=0)
@@ -428,6 +459,7 @@ def test_one_consumer_gets_items_in_order(connect: Connect) -> None:
     assert jobs.qsize() == 0
 
 
+@pytest.mark.usefixtures("any_runner")
 def test_an_item_whose_block_fails_comes_again_and_then_is_a_failure(connect: Connect) -> None:
     jobs = connect().queue("jobs", tries=3)
     jobs.put("poison")
@@ -472,6 +504,7 @@ def test_an_item_can_be_ended_once_and_inside_its_block(connect: Connect) -> Non
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("any_runner")
 def test_each_item_goes_to_one_of_many_consumers(connect: Connect) -> None:
     queues = [connect().queue("jobs") for _ in range(8)]
     with ThreadPoolExecutor(16) as threads:
@@ -484,6 +517,7 @@ def test_each_item_goes_to_one_of_many_consumers(connect: Connect) -> None:
     assert sorted(values) == sorted(str(number).encode() for number in range(400))
 
 
+@pytest.mark.usefixtures("any_runner")
 def test_a_consumer_that_was_cut_off_too_long_learns_that_its_item_went_to_another(connect: Connect) -> None:
     client = connect()
     slow, quick = client.queue("jobs"), connect().queue("jobs")
@@ -523,18 +557,20 @@ def test_no_item_is_lost_when_consumers_are_killed_and_stopped(cluster: coterie.
         assert client.kv.count(f"{name}/done/") == 400
 
 
+@pytest.mark.usefixtures("any_runner")
 def test_a_consumer_that_is_interrupted_before_its_answer_can_still_take_the_item(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def interrupt(*arguments: Any) -> None:
-        ask(*arguments)
+        patch.undo()
+        assert ask(*arguments)[0].offer.taken
         raise KeyboardInterrupt
 
     jobs = connect().queue("jobs", tries=1)
-    ask = jobs._consumer._ask
+    ask = jobs._consumer.machine.send
     jobs.put("job")
     with monkeypatch.context() as patch:
-        patch.setattr(jobs._consumer, "_ask", interrupt)
+        patch.setattr(jobs._consumer.machine, "send", interrupt)
         with pytest.raises(KeyboardInterrupt):
             jobs.get(timeout=5)
     assert take(jobs)[0] == b"job"

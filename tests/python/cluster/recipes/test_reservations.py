@@ -13,7 +13,8 @@ import pytest
 
 import coterie
 import coterie.aio
-from coterie._cluster.recipes.queues.choosers_sync import MemberChooser
+from coterie._cluster.recipes.queues.machines_sync import QueueMachine
+from coterie._cluster.recipes.queues.messages import Renewed
 from coterie.tasks import Tasks
 from support.cluster.quota import fill_store, make_room
 from support.waiting import TIMEOUT, eventually
@@ -32,13 +33,15 @@ def member(tmp_path: Path) -> Iterator[coterie.Member]:
 
 @pytest.mark.parametrize("ending", ["done", "give back", "close", "room", "lost answers"])
 def test_a_living_consumer_keeps_its_item(member: coterie.Member, monkeypatch, ending: str) -> None:
-    def lose_the_answer(*args: Any, **named: Any) -> None:
-        give_back(*args, **named)
-        raise coterie.UnknownOutcomeError("no answer")
+    def lose_the_answers_to_renewals(machine: QueueMachine, action: Any, *args: Any) -> Any:
+        answer = send(machine, action, *args)
+        if any(isinstance(end.outcome, Renewed) for end in getattr(action, "ends", ())):
+            raise coterie.UnknownOutcomeError("no answer")
+        return answer
 
-    give_back = MemberChooser.give_back
+    send = QueueMachine.send
     if ending == "lost answers":
-        monkeypatch.setattr(MemberChooser, "give_back", lose_the_answer)
+        monkeypatch.setattr(QueueMachine, "send", lose_the_answers_to_renewals)
     (rival := member.queue("jobs")).put("job")
     fill_store(member.kv)
     with coterie.connect(member.url, timeout=TIMEOUT) as client:

@@ -4,15 +4,20 @@ import json
 import random
 import struct
 from collections import Counter
+from functools import cache
+from urllib.parse import quote
 
 import pytest
 
 import coterie
 from coterie import _coterie
-from coterie._cluster.recipes.queues.backlog import PARKED, Layout, StoredItem, line_of, rules_of, task_of
-from coterie._cluster.recipes.queues.scheduling import Backlog, Offer
+from coterie._cluster.recipes.queues.messages import ReadCounts, Settle, Take, TaskProfile, WorkerProfile
+from support.cluster.queue_keys import queue_key
 
-KEYS = Layout("jobs")
+from .stored_items import PREFIX, Copy, StoredItem, send
+
+# The `due` that workers of 0.10.0 give a job that waits for a pause or a rate limit.
+PARKED = 32_503_680_000.0
 TASKS = "a", "b", "c/ü"
 WORKERS = "x", "y", "z"
 TRIES = 4
@@ -25,52 +30,67 @@ RULES = (
     "started job",
     "lowest limit",
     "arguments",
-    "chore",
+    "cascade",
 )
+
+
+def key_of(kind, name=""):
+    return queue_key("jobs", f"{kind}/{name}")
+
+
+@cache
+def call_of(item):
+    """Return the task, the line and the rules of a job."""
+    call = json.loads(item.value)
+    return {"task": call["task"], "line": call.get("line"), "needs": [], **call.get("rules", {})}
 
 
 class Twin:
     """The rules, with no index. `without` names one that it breaks."""
 
-    def __init__(self, entries, profiles, without=None):
+    def __init__(self, client, profiles, without=None):
         self.without = without
-        self.keys = {entry.key: entry for entry in entries}
-        self.items = sorted(StoredItem.of(it) for it in entries if it.key.startswith(KEYS.item_prefixes))
-        self.profiles = {name: rules for name, rules in profiles.items() if KEYS.consumer(name) in self.keys}
+        self.entries = client.kv.range(PREFIX)
+        self.keys = {entry.key: entry for entry in self.entries}
+        self.items = self.stored(key_of("live/item"), key_of("live+/item"))
+        self.failures = self.stored(key_of("failed"))
+        self.profiles = {
+            name: it for name, it in profiles.items() if key_of("live/consumer", name) in self.keys
+        }
+        self.running = [item for item in self.items if item.consumer in self.profiles]
 
-    def is_running(self, item):
-        return item.consumer in self.profiles
+    def stored(self, *prefixes):
+        return sorted(StoredItem.of(entry) for entry in self.entries if entry.key.startswith(prefixes))
 
-    def failures_for(self, item):
-        keys = [KEYS.failed + name.encode() for name in rules_of(item.value).get("needs", [])]
-        return [self.keys[key] for key in keys if key in self.keys]
+    def failed_after_cascades(self):
+        failed = {failure.id for failure in self.failures}
+        strict = [it for it in self.items if it not in self.running and "allow_failures" not in call_of(it)]
+        while more := {it.id for it in strict if failed.intersection(call_of(it)["needs"])} - failed:
+            failed |= more
+            if self.without == "cascade":
+                break
+        return failed
 
-    def is_chore(self, item):
-        is_strict = "allow_failures" not in rules_of(item.value)
-        return is_strict and bool(self.failures_for(item)) and self.without != "chore"
+    def needed(self):
+        """Return the jobs that an item or a failure needs. The keys `needed/` of all others are garbage."""
+        return {name for job in (*self.items, *self.failures) for name in call_of(job)["needs"]}
 
     def is_blocked(self, item):
-        needs = rules_of(item.value).get("needs", [])
-        return not self.is_chore(item) and any(other.name.decode() in needs for other in self.items)
+        return any(other.id in call_of(item)["needs"] for other in self.items)
 
     def rank(self, item):
-        return max([item.created, *(it.create_revision for it in self.failures_for(item))]), item.created
-
-    def garbage(self):
-        """Return the keys `needed/` of the jobs that no item and no failure needs."""
-        jobs = [
-            *self.items,
-            *(StoredItem.of(it) for key, it in self.keys.items() if key.startswith(KEYS.failed)),
+        ends = [
+            self.keys.get(key_of(kind, it)) for it in call_of(item)["needs"] for kind in ("failed", "outcome")
         ]
-        needed = {KEYS.needed(name) for job in jobs for name in rules_of(job.value).get("needs", [])}
-        return sorted(key for key in self.keys.keys() - needed if key.startswith(KEYS.needed("")))
+        return max([item.created, *(entry.create_revision for entry in ends if entry)]), item.created
 
     def first_of(self, line):
-        jobs = [item for item in self.items if line_of(item.value) == line]
-        jobs = [item for item in jobs if item.tries or not (self.is_chore(item) or self.is_blocked(item))]
+        jobs = [item for item in self.items if call_of(item)["line"] == line]
+        running = [item for item in jobs if item in self.running]
+        jobs = [item for item in jobs if not self.is_blocked(item)]
         started = [item for item in jobs if self.keys[item.key].version > 1 and self.without != "started job"]
-        if started:
-            return min(started, key=lambda item: (self.joined(item), item.created))
+        if running or started:
+            return min(running or started, key=lambda item: (self.joined(item), item.created))
         undelayed = min((item for item in jobs if not item.due), key=self.rank, default=None)
         delayed = min((item for item in jobs if item.due), key=lambda it: (it.due, it.created), default=None)
         return (
@@ -78,122 +98,138 @@ class Twin:
         )
 
     def joined(self, item):
-        return struct.unpack(">d", self.keys[KEYS.tickets + item.name].value)[0]
+        return struct.unpack(">d", self.keys[key_of("ticket", item.id)].value)[0]
 
     def choose(self, worker, now, count):
-        running = Counter(task_of(item.value) for item in self.items if self.is_running(item))
-        chosen, chores = [], []
+        """Return the first jobs that may start, including those without a try. All cascades must be finished."""
+        running = Counter(call_of(item)["task"] for item in self.running)
+        chosen = []
         for item in self.items:
-            task, line = task_of(item.value), line_of(item.value)
+            task, line = call_of(item)["task"], call_of(item)["line"]
             profiles = [self.profiles[worker]] if self.without == "lowest limit" else self.profiles.values()
             limits = [rules[task] for rules in profiles if rules.get(task)]
             holds = {
                 "due": item.due <= now or item.due == PARKED,
-                "pause": KEYS.pause(task) not in self.keys,
+                "pause": key_of("paused", quote(task, safe="")) not in self.keys,
                 "concurrency": all(running[task] < limit for limit in limits),
                 "line": line is None or self.first_of(line) == item,
                 "known task": task in self.profiles[worker],
                 "arguments": not self.is_blocked(item),
             }
-            if self.is_running(item):
-                continue
-            if self.is_chore(item) and (holds["due"] or not item.tries):
-                chores += [item.key] * holds["known task"]
-            elif all(it or rule == self.without for rule, it in holds.items()):
-                chosen.append(item.key)
+            if item not in self.running and all(it or rule == self.without for rule, it in holds.items()):
+                chosen.append(item)
                 running[task] += item.tries < TRIES
-        return sorted((chores + chosen)[:count])
+        return chosen[:count]
 
 
-def put(client, choice, task, twin, time):
-    """Add a random job."""
+def addition(item, name, time):
+    has_rules = call_of(item)["line"] or call_of(item)["needs"]
+    return [
+        ("put", key_of("live+/item" if has_rules else "live/item", name), item.record()),
+        ("put", key_of("ticket", name), struct.pack(">d", time)),
+    ]
+
+
+def removal(item):
+    return [("delete", item.key, False), ("delete", key_of("ticket", item.id), False)]
+
+
+def new_job(choice, task, twin, number):
+    """Return the steps that add a random job."""
     line = choice([{}, {"line": "ann"}, {"line": 'b"ob'}])
-    needs = [choice(twin.items[:8]).name.decode() for _ in range(choice([0, 0, 1, 2]) * bool(twin.items))]
+    needs = [choice(twin.items[:8]).id for _ in range(choice([0, 0, 1, 2]) * bool(twin.items))]
     rules = {"rules": {"needs": needs, **choice([{}, {"allow_failures": True}])}} if needs else {}
     value = json.dumps({"task": task, **line, **rules, "args": [], "kwargs": {}}).encode()
-    item = KEYS.new_item(value, choice([-1, 0, 0]), 0.0, KEYS.prefix_for(value))
-    item = item._replace(due=choice([0.0, 0.0, 2.5, 5.0, 0.0 if line else PARKED]))
-    steps = [
-        ("put", item.key, item.record()),
-        *(("put", KEYS.needed(it), b"") for it in set(needs)),
-    ]
-    steps.append(("put", KEYS.tickets + item.name, struct.pack(">d", time)))
-    client._core.transaction([], steps, [], 30.0)
+    item = StoredItem(
+        choice([-1, 0, 0]), due=choice([0.0, 0.0, 2.5, 5.0, 0.0 if line else PARKED]), value=value
+    )
+    steps = [("put", key_of("needed", name), b"") for name in set(needs)]
+    return [*addition(item, f"{number:032}", number / 100), *steps]
 
 
-def compare_copies(copy, entries, request, answers):
-    """Check a copy that has followed all changes, and a new one."""
-    expected, garbage, counts = answers
-    for backlog in (copy, Backlog(KEYS)):
-        backlog.install(entries)
-        chosen, exhausted, _ = backlog.choose(request, {})
-        assert sorted(item.key for item in [it.item for it in chosen] + exhausted) == expected
-        assert backlog.garbage() == garbage
-        assert backlog.count(request[2], {})[0] == counts
+def send_and_compare(client, copy, twin, action, now):
+    """Return the members' reply, which a copy that has followed all changes and a new one must give too."""
+    counts = client._core.read_queue(PREFIX, ReadCounts(now), 30.0)[0]
+    assert sum(row.running for row in counts) == len(twin.running)
+    waiting = sum(row.ready + row.in_line + row.blocked + row.delayed for row in counts)
+    assert waiting == len(twin.items) - len(twin.running)
+    reply = send(client, action, now)
+    for each in (copy, Copy()):
+        each.install(twin.entries)
+        assert each.reply_to(action, now)._replace(free=reply.free) == reply
+        assert each.answer(ReadCounts(now)) == counts
+    return reply
+
+
+def take(client, copy, twin, worker, now, count):
+    """Finish the cascades, take some jobs, and compare both with the twin. Return how many were taken."""
+    failed, needed = twin.failed_after_cascades(), twin.needed()
+    send_and_compare(client, copy, twin, Settle(), now)
+    twin = Twin(client, twin.profiles, twin.without)
+    assert {failure.id for failure in twin.failures} == failed
+    assert {key for key in twin.keys if key.startswith(key_of("needed"))} == {
+        key_of("needed", it) for it in needed
+    }
+    chosen = twin.choose(worker, now, count)
+    reply = send_and_compare(client, copy, twin, Settle(take=Take(worker, count, TRIES, 0)), now)
+    taken = [job.id for job in reply.offer.taken]
+    exhausted = [item.id for item in chosen if item.tries >= TRIES]
+    expected = [item.id for item in chosen if item.tries < TRIES]
+    assert [notice.job for notice in reply.notices if notice.tries >= TRIES][: len(exhausted)] == exhausted
+    # Their failures make room for further jobs.
+    assert (taken[: len(expected)] if exhausted else taken) == expected
+    return len(taken)
 
 
 def play(client, seed, without=None):
     """Change a queue at random, and compare each take with the twin's. Return how many jobs were taken."""
     choice = random.Random(seed).choice
+    changes = (
+        ["put"] * 3 + ["take"] * 4 + ["end", "fail or revive", "join"] * 2 + ["give back", "leave", "pause"]
+    )
     profiles = {}
-    copy = Backlog(KEYS)
+    copy = Copy()
     total = 0
     for number in range(600):
         worker, task, now = choice(WORKERS), choice(TASKS), choice(range(1, 8))
-        entries = client.kv.range(KEYS.prefix)
-        twin = Twin(entries, profiles, without)
-        running = [item for item in twin.items if twin.is_running(item)]
-        match choice(
-            ["put"] * 3
-            + ["take"] * 4
-            + [
-                "end",
-                "end",
-                "fail or revive",
-                "fail or revive",
-                "give back",
-                "join",
-                "join",
-                "leave",
-                "pause",
-            ]
-        ):
+        twin = Twin(client, profiles, without)
+        steps = []
+        match choice(changes):
             case "put":
-                put(client, choice, task, twin, number / 100)
+                steps = new_job(choice, task, twin, number)
             case "end" if twin.items:
-                client._core.transaction([], KEYS.removal(choice(running or twin.items)), [], 30.0)
+                item = choice(twin.running or twin.items)
+                steps = [*removal(item), ("put", key_of("outcome", item.id), b"null")]
             case "fail or revive":
-                failures = [*map(StoredItem.of, client.kv.range(KEYS.failed))]
-                changes = [
-                    *map(KEYS.failing, running),
-                    *(KEYS.revival(it, KEYS.revived(it)) for it in failures),
+                failing = [
+                    [*removal(it), ("put", key_of("failed", it.id), it.record())] for it in twin.running
                 ]
-                client._core.transaction([], choice(changes or [[]]), [], 30.0)
-            case "give back" if running:
-                item = choice(running)._replace(consumer="", due=choice([0.0, 3.5]))
+                revivals = [
+                    [
+                        ("delete", it.key, False),
+                        *addition(StoredItem(it.priority, value=it.value), it.id, number / 100),
+                    ]
+                    for it in twin.failures
+                ]
+                steps = choice(failing + revivals or [[]])
+            case "give back" if twin.running:
+                item = choice(twin.running)._replace(consumer="", due=choice([0.0, 3.5]))
                 client.kv[item.key] = item.record()
             case "join":
-                profiles[worker] = {name: choice([None, 1, 2]) for name in {task, choice(TASKS)}}
-                rules = [(name, limit, None) for name, limit in profiles[worker].items()]
-                client.kv[KEYS.profile(worker)] = _coterie.queue_profile(False, rules)
-                client.kv[KEYS.consumer(worker)] = ""
+                profiles[worker] = {name: choice([None, 1, 2]) for name in sorted({task, choice(TASKS)})}
+                tasks = [TaskProfile(name, TRIES, concurrency=it) for name, it in profiles[worker].items()]
+                keys = _coterie.queue_consumer_keys(PREFIX, worker, b"", WorkerProfile(tasks=tasks))
+                steps = [("put", key, value) for key, value in keys]
             case "leave":
-                client.kv.delete(KEYS.consumer(worker))
-                client.kv.delete(KEYS.profile(worker))
+                steps = [
+                    ("delete", key_of(kind, worker), False) for kind in ("live/consumer", "live+/profile")
+                ]
             case "pause":
-                client.kv.delete(prefix=KEYS.pauses)
-                client.kv[KEYS.pause(choice([task, "other", "other"]))] = ""
+                client.kv.delete(prefix=key_of("paused"))
+                client.kv[key_of("paused", quote(choice([task, "other", "other"]), safe=""))] = ""
             case "take" if worker in twin.profiles:
-                count = choice([1, 3, 50])
-                request = worker, count, now * 10**6, 0, TRIES, False, False, b""
-                expected = twin.choose(worker, now, count)
-                counts = client._core.count_tasks(KEYS.prefix, now * 10**6, 30.0)
-                compare_copies(copy, entries, request, (expected, twin.garbage(), counts))
-                assert sum(row[3] for row in counts) == len(running)
-                assert sum(sum(row[1][:4]) for row in counts) == len(twin.items) - len(running)
-                offer = Offer.of(client._core.exchange_items(KEYS.prefix, [], request, 30.0))
-                assert sorted(item.key for item in [*offer.taken, *offer.exhausted]) == expected
-                total += len(offer.taken)
+                total += take(client, copy, twin, worker, now, choice([1, 3, 50]))
+        client._core.transaction([], steps, [], 30.0)
     return total
 
 

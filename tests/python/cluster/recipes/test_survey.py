@@ -6,13 +6,16 @@ import pytest
 
 import coterie
 from coterie._cluster.client.contexts_sync import context_of
-from coterie._cluster.recipes.queues import survey
-from coterie._cluster.recipes.queues.backlog import PARKED, Layout, StoredItem
-from coterie.tasks._new_jobs import NewJob
-from coterie.tasks._store import JobStore
+from coterie._cluster.recipes.queues import survey, swapping_sync
+from coterie._cluster.recipes.queues.machines_sync import QueueMachine
+from coterie._cluster.recipes.queues.messages import Enqueue, MakeDue, NewJob, Release
+from support.cluster.queue_keys import queue_key
 from support.waiting import TIMEOUT
 
-KEYS = Layout("mails")
+from .stored_items import StoredItem
+
+# The `due` that workers of 0.10.0 give a job that waits for a pause or a rate limit.
+PARKED = 32_503_680_000.0
 
 
 @pytest.fixture
@@ -35,23 +38,18 @@ def clock(monkeypatch):
     return now
 
 
-class WithoutIndex:
-    """A core that cannot count tasks, like that of etcd."""
-
-    def __init__(self, core):
-        self.range = core.range
-
-    def count_tasks(self, *_):
-        raise coterie.RequestError("this backend has no index")
+def survey_of(client, *, has_members=True):
+    context = context_of(client)
+    context = context._replace(capabilities=context.capabilities._replace(has_members=has_members))
+    return survey.QueueSurvey(QueueMachine(context, queue_key("mails")))
 
 
 def age(client):
     """Return the age of the oldest due item, on which the members and a scan must agree."""
-    core = context_of(client).core
-    indexed, scanned = (survey.QueueSurvey(it, KEYS, TIMEOUT) for it in (core, WithoutIndex(core)))
+    indexed, scanned = survey_of(client), survey_of(client, has_members=False)
     counts = indexed.count_tasks()
     assert counts == scanned.count_tasks()
-    assert indexed.reads == 1
+    assert indexed.machine.reads == 1
     return survey.oldest_due_age(counts)
 
 
@@ -78,31 +76,28 @@ def test_an_item_ages_from_the_end_of_its_delay_and_not_while_it_runs(client, ma
     assert age(client) == 7
 
 
-def test_a_job_whose_delay_is_ended_ages_from_then(client, clock):
-    store = JobStore("mails", client, 600, {})
-    held = KEYS.new_item(b"", 0, 0.0, b"")
-    store.enqueue([NewJob(held._replace(due=clock[0] + 100))])
+@pytest.mark.parametrize("is_held", [False, True])
+def test_a_job_whose_delay_is_ended_ages_from_then(client, clock, is_held):
+    machine = survey_of(client).machine
+    job = NewJob("a", b'{"task": "send", "args": [], "kwargs": {}}')
+    _, revision = machine.send(Enqueue([job], 0, clock[0] + 100, is_held=is_held))
     clock[0] += 10
-    store.rewrite_new(held)
+    machine.send(Release([job.id]) if is_held else MakeDue(job.id, revision))
     clock[0] += 2
     assert age(client) == 2
-    client.kv.put(held.key, held._replace(due=clock[0] + 100).record())
-    store.make_due(StoredItem.of(client.kv.entry(held.key)))
-    clock[0] += 3
-    assert age(client) == 3
 
 
 def test_the_item_of_a_dead_consumer_and_a_parked_item_are_due(client, mails, clock):
     mails.put("")
     clock[0] += 5
-    [item] = map(StoredItem.of, client.kv.range(KEYS.items))
+    [item] = map(StoredItem.of, client.kv.range(queue_key("mails", "live/item/")))
     for state in (item._replace(consumer="dead", tries=1), item._replace(due=PARKED)):
         client.kv.put(item.key, state.record())
         assert age(client) == 5
 
 
 def test_the_oldest_item_is_found_behind_many_that_wait_for_a_retry(client, mails, clock, monkeypatch):
-    monkeypatch.setattr(survey, "_PAGE", 4)
+    monkeypatch.setattr(swapping_sync, "_PAGE", 4)
     for _ in range(10):
         mails.put("")
         mails.get().give_back(delay=1000)
@@ -110,4 +105,4 @@ def test_the_oldest_item_is_found_behind_many_that_wait_for_a_retry(client, mail
         clock[0] += 1
         mails.put("")
     assert age(client) == 4
-    assert survey.QueueSurvey(WithoutIndex(context_of(client).core), KEYS, TIMEOUT).count_tasks(-1) is None
+    assert survey_of(client, has_members=False).count_tasks(-1) is None
