@@ -116,11 +116,12 @@ class Dispatcher:
             with self._changed:
                 self._changed.wait_for(lambda: self._held < held, timeout=1)
 
-    def _end_and_fill_slots(self, ends: Sequence[TryEnd]) -> Sequence[EndResult]:
+    @contextlib.contextmanager
+    def _end_and_fill_slots(self, ends: Sequence[TryEnd]) -> Iterator[Sequence[EndResult]]:
         with self._reserving() as (free, items):
             results, taken = self._taker.exchange(ends, free)
             items.extend(taken)
-        return results
+            yield results
 
     @contextlib.contextmanager
     def _reserving(self) -> Iterator[tuple[int, list[WorkItem]]]:

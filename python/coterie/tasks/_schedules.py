@@ -23,6 +23,8 @@ _log = logging.getLogger("coterie.tasks")
 _INTERVAL = 1.0
 # By how many seconds the clocks of workers may differ.
 _SKEW = 60.0
+# The smallest difference between two stored times, in seconds.
+_TICK = 1e-6
 # More seconds than any change of daylight saving time shifts the clock by.
 _SHIFT_MAX = 3 * 3600
 # The names that cron has for some expressions, and cronsim lacks.
@@ -148,7 +150,8 @@ class Scheduler:
         """Set the keys of a period, and add its job if it is due. Return False if the keys have changed."""
         call, _ = task.encoded((), {}, None, time.time())
         jobs = [NewJob(*new_ids(1, json.dumps([task.name])), call)] if is_due else []
-        expires = start + task.max_lateness if task.max_lateness < inf else None
+        # A job that is exactly as late as allowed still starts.
+        expires = start + task.max_lateness + _TICK if task.max_lateness < inf else None
         command = Enqueue(jobs, task.priority, expires=expires, is_periodic=True, marks=marks)
         _, reply = self._store.producer().enqueue(command)
         for _, earlier in reply.duplicates:

@@ -58,8 +58,9 @@ _WARNINGS = {
 _T = TypeVar("_T")
 #: A try, and how it has ended.
 Ending = tuple[Try, Outcome]
-#: Sends the ends of some tries, and returns what has become of the first ones.
-Sender = Callable[[Sequence[TryEnd]], Sequence[EndResult]]
+#: Sends the ends of some tries, and provides what has become of the first ones. The jobs that it has taken with the same
+#: request begin afterward, because one of them may be the next try of such a job.
+Sender = Callable[[Sequence[TryEnd]], contextlib.AbstractContextManager[Sequence[EndResult]]]
 
 
 class Settler:
@@ -255,8 +256,12 @@ class Settler:
         is_repeated = False
         while True:
             try:
-                results = send([end for _, end in ends])
-                break
+                with send([end for _, end in ends]) as results:
+                    answered = zip(ends, results, strict=False)
+                    others = [
+                        self._after(*each, result, is_repeated=is_repeated) for each, result in answered
+                    ]
+                    return [*filter(None, others), *ends[len(results) :]]
             except OUTAGES as error:
                 if not is_repeated:
                     _log.warning(
@@ -266,11 +271,6 @@ class Settler:
                 if self._aborted.wait(INTERVAL):
                     self._leave_to_background(ends)
                     return []
-        others = (
-            self._after(*each, result, is_repeated=is_repeated)
-            for each, result in zip(ends, results, strict=False)
-        )
-        return [*filter(None, others), *ends[len(results) :]]
 
     def _after(
         self, current: Try, end: TryEnd, result: EndResult, *, is_repeated: bool
@@ -292,8 +292,8 @@ class Settler:
             _log.warning(_WARNINGS[result], self._store.public_id(end.job))
         return None
 
-    def _send_only(self, ends: Sequence[TryEnd]) -> Sequence[EndResult]:
-        return self.taker.exchange(ends, 0)[0]
+    def _send_only(self, ends: Sequence[TryEnd]) -> contextlib.AbstractContextManager[Sequence[EndResult]]:
+        return contextlib.nullcontext(self.taker.exchange(ends, 0)[0])
 
     def _leave_to_background(self, ends: list[tuple[Try, TryEnd]]) -> None:
         for current, end in ends:

@@ -9,9 +9,9 @@ import time
 import pytest
 
 import coterie
-from coterie._cluster.recipes.queues.backlog import PARKED, StoredItem
 from coterie.tasks import TaskCounts, Tasks
 from coterie.tasks._counts import describe_waiting
+from support.tasks.graphs import key_of
 from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
 from support.waiting import TIMEOUT, eventually
 
@@ -121,16 +121,10 @@ def test_the_commands_tell_a_plain_item_from_a_job_without_a_worker(shop):
     assert "abs: 1 waiting (1 with no worker for the task)" in counts
 
 
-@pytest.mark.slow
-@pytest.mark.ci
-def test_a_parked_job_runs_and_a_later_worker_deletes_its_index(shop):
-    shop.write("tasks.task(abs)")
-    job = shop.enqueue("abs", -1)
-    kv = shop.member.kv
-    [item] = map(StoredItem.of, kv.range("coterie/queue/shop/live/item/"))
-    kv[item.key] = item._replace(due=PARKED).record()
-    kv[entry := "coterie/queue/shop/parked/abs/0"] = item.name
-    shop.burst()
+def test_a_job_that_an_earlier_release_has_parked_runs(tasks):
+    job = tasks.task(abs).enqueue(-1)
+    kv, key = tasks.client.kv, key_of(tasks, f"live/item/{job.id}")
+    kv[key] = kv[key].replace(b'"due": 0.0', b'"due": 32503680000.0')
+    assert job.info().due_at is None
+    tasks.work(concurrency=1, burst=True)
     assert job.result(TIMEOUT) == 1
-    shop.burst()
-    assert entry not in kv

@@ -15,6 +15,7 @@ import coterie
 from coterie.tasks import Tasks
 from coterie.tasks._running import Outcome
 from coterie.tasks._settling import Settler
+from support.tasks.graphs import key_of
 from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
 from support.waiting import TIMEOUT, eventually
 
@@ -38,7 +39,7 @@ def errors_in(caplog):
 
 
 def lose_workers(tasks):
-    tasks.client.kv.delete(prefix=tasks.queue._keys.consumers)
+    tasks.client.kv.delete(prefix=key_of(tasks, "live/consumer/"))
 
 
 @pytest.mark.parametrize(
@@ -121,13 +122,15 @@ def test_a_worker_that_is_offered_its_running_job_goes_on_with_that_try(tasks, o
 def test_a_retry_that_is_taken_before_the_failed_try_is_forgotten_keeps_its_number(tasks, monkeypatch):
     tasks.task(abs).enqueue(1)
     settler = Settler(tasks._store, tasks.queue, threading.Event())
-    store_end = settler._store_end
+    exchange = settler.taker.exchange
 
-    def store_end_and_take(*args):
-        store_end(*args)
+    def exchange_and_take(*args):
+        monkeypatch.undo()
+        answer = exchange(*args)
         assert settler.begin(tasks.queue.get(timeout=0)) is None
+        return answer
 
-    monkeypatch.setattr(settler, "_store_end", store_end_and_take)
+    monkeypatch.setattr(settler.taker, "exchange", exchange_and_take)
     settler.run(tasks.queue.get(timeout=0), lambda current: current.note_start("abs", 2) or Outcome("failed"))
     with tasks.queue.get(timeout=0) as item:
         assert item.tries == 2

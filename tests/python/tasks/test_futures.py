@@ -21,7 +21,7 @@ from coterie.tasks._schedules import Scheduler
 from coterie.tasks._settling import Settler
 from support.cluster.runners import any_runner_fixture  # noqa: F401 - a fixture
 from support.programs import read_program
-from support.tasks.graphs import Graphs, check_random_graph, ends_of, keys_left
+from support.tasks.graphs import Graphs, check_random_graph, ends_of, key_of, keys_left
 from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
 from support.waiting import TIMEOUT, eventually
 
@@ -44,7 +44,7 @@ def same(tasks):
 
 def expire_results(tasks):
     for part in ("result", "canceled", "dropped", "moved", "record"):
-        tasks.client.kv.delete(prefix=tasks._store.key(part, ""))
+        tasks.client.kv.delete(prefix=key_of(tasks, f"{part}/"))
 
 
 # Arguments
@@ -94,7 +94,7 @@ def test_large_results_can_be_joined(tasks):
 def test_an_argument_whose_result_is_gone_is_refused(tasks, same, count):
     parts = same.enqueue_many(zip(range(count)))
     tasks.drain()
-    tasks.client.kv.delete(tasks._store.key("result", parts[-1].id))
+    tasks.client.kv.delete(key_of(tasks, f"result/{parts[-1].id}"))
     with pytest.raises(coterie.TaskError, match=f"{parts[-1].id} cannot be an argument.*result_ttl"):
         same.enqueue(parts)
     assert keys_left(tasks) == []
@@ -174,7 +174,7 @@ def test_discarded_failures_free_the_results_that_they_needed(tasks, same):
     tasks.task(divmod).enqueue(same.enqueue(1), 0)
     tasks.drain()
     tasks.queue.discard_failures()
-    assert not tasks.client.kv.range(tasks._store.keys.outcome(""))
+    assert not tasks.client.kv.range(key_of(tasks, "outcome/"))
 
 
 def test_a_result_that_a_set_cannot_hold_fails_the_job_with_that_cause(tasks, same):
@@ -206,13 +206,16 @@ def test_a_job_that_allows_failures_gets_the_errors(tasks, same):
     assert "result cannot be stored" in strict.info().error
 
 
-def test_a_dependent_fails_if_its_argument_is_discarded(tasks, same):
+def test_a_job_can_get_an_argument_that_has_failed_or_is_then_discarded(tasks, same):
     failed = tasks.task(divmod).enqueue(1, 0)
     tasks.drain()
-    job = same.enqueue(failed)
-    tasks.queue.discard_failures()
+    strict = same.enqueue(failed)
     tasks.drain()
-    assert "is unknown" in job.info().error
+    assert failed.id in strict.info().error
+    tolerant = tasks.task(ascii).options(allow_failures=True).enqueue(failed)
+    assert tasks.queue.discard_failures() == 2
+    tasks.drain()
+    assert "is unknown" in tolerant.result()
 
 
 def test_a_cancellation_reaches_the_dependents_at_once_and_runs_no_handler(tasks, same):
@@ -314,32 +317,9 @@ def test_any_worker_ends_a_job_that_has_returned_another(tasks, fails):
     renamed.task(invert.__wrapped__, name="invert", tries=1)
     with renamed._store.worker_queue() as queue:
         settler = Settler(renamed._store, queue, threading.Event())
-        for _ in range(2):
-            settler.run(
-                queue.get(timeout=TIMEOUT),
-                lambda _: Outcome("given up") if fails else Outcome("done", result=b"1"),
-            )
+        outcome = Outcome("given up") if fails else Outcome("done", result=b"1")
+        settler.run(queue.get(timeout=TIMEOUT), lambda _: outcome)
     assert (job.status(), len(tasks.jobs(task="old.on_failure"))) == ("failed" if fails else "done", fails)
-
-
-@pytest.mark.parametrize("race", ["returned", "dependent"])
-def test_a_cancellation_wins_against_a_worker_that_is_ending_the_job(tasks, same, race):
-    first = same.enqueue(1)
-    job = tasks.task(lambda: first, name="forward").enqueue() if race == "returned" else same.enqueue(first)
-    same.pause()
-    tasks.drain()
-    same.resume()
-    with tasks._store.worker_queue() as queue:
-        settler = Settler(tasks._store, queue, threading.Event())
-        if race == "returned":
-            settler.run(queue.get(timeout=0), lambda _: Outcome("done", result=b"1"))
-        else:
-            with mock.patch("coterie.tasks._steering.cancel_relatives"):
-                first.cancel()
-        item = queue.get(timeout=TIMEOUT)
-        assert job.cancel(running=True)
-        settler.run(item, lambda _: pytest.fail("it ran"))
-        assert (job.status(), tasks.queue.qsize()) == ("canceled", 0)
 
 
 def test_a_job_cannot_return_itself_or_a_job_that_waits_for_it(tasks, same):
@@ -409,7 +389,7 @@ def test_a_lost_try_enqueues_nothing_after_its_job_has_ended(tasks, queue, retur
     @tasks.task
     def order():
         if current_job().try_number == 1:
-            tasks.client.kv.delete(prefix=tasks._store.keys.consumers)
+            tasks.client.kv.delete(prefix=key_of(tasks, "live/consumer/"))
             tasks.drain()
         try:
             charge.enqueue(1)

@@ -8,16 +8,18 @@ import time
 from collections import Counter, defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
+from math import inf
 
 import pytest
 
 import coterie
 import coterie.testing
+from coterie._cluster.recipes.queues.items import claim_of
 from coterie._cluster.recipes.queues.workers import BatchTaker
 from coterie.tasks import Postpone, Tasks, current_job
 from coterie.tasks._settling import Settler
-from support.cluster.runners import any_runner_fixture  # noqa: F401 - a fixture
 from support.cluster.quota import fill_store, make_room
+from support.cluster.runners import any_runner_fixture  # noqa: F401 - a fixture
 from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
 from support.waiting import TIMEOUT, eventually
 
@@ -146,19 +148,19 @@ def test_a_copy_that_is_behind_a_take_of_the_members_takes_nothing(monkeypatch):
         call = tasks.task(abs, concurrency=1)
         call.enqueue(1)
         with tasks._store.worker_queue() as behind, tasks._store.worker_queue() as rival:
-            chooser = behind._consumer.chooser
-            copy = chooser._new_copy()
-            claim = copy._claim
+            behind._consumer.machine._asks_members_at = inf
+            runner = behind._consumer.machine._own_runner()
+            commit = runner._commit
             taken = []
 
-            def claim_after_rival(*arguments):
+            def commit_after_rival(*arguments):
                 if not taken:
                     call.options(priority=-1).enqueue(2)
                     taken.append(rival.get(timeout=0))
-                return claim(*arguments)
+                return commit(*arguments)
 
-            monkeypatch.setattr(copy, "_claim", claim_after_rival)
-            assert not copy.take(behind._consumer.join(), 1, 0, isolates=True).taken
+            monkeypatch.setattr(runner, "_commit", commit_after_rival)
+            assert not BatchTaker(behind).take(1)
             taken[0].done()
 
 
@@ -181,7 +183,7 @@ def test_one_request_takes_several_jobs_in_their_order(tasks):
     jobs = tasks.task(abs).enqueue_many(zip(range(9)))
     with tasks._store.worker_queue() as queue:
         items = BatchTaker(queue).take(8)
-        assert [item._stored.name.decode() for item in items] == [job.id for job in jobs[:8]]
+        assert [claim_of(item).job.id for item in items] == [job.id for job in jobs[:8]]
         for item in items:
             item.done()
 

@@ -339,10 +339,12 @@ def test_a_module_that_cannot_be_imported_twice_needs_fork(shop):
 def test_asking_about_jobs_writes_nothing(tasks):
     job = tasks.task(abs).enqueue(1)
     assert job.cancel()
-    before = tasks.client.status().committed
-    for each in (job, tasks.job("missing"), tasks.job("")):
-        assert (each.status() == "canceled") is each.cancel() is (each is job)
-    assert tasks.client.status().committed == before
+    before = tasks.client.status()
+    jobs = job, tasks.job("missing"), tasks.job("")
+    assert [each.status() for each in jobs] == ["canceled", "unknown", "unknown"]
+    assert tasks.client.status().committed == before.committed
+    assert [each.cancel() for each in jobs] == [True, False, False]
+    assert tasks.client.status().revision == before.revision
 
 
 def test_a_timedelta_stands_for_seconds(tasks):

@@ -142,7 +142,6 @@ def test_jobs_start_at_the_rate_in_the_order_of_the_queue_and_canceled_ones_leav
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("any_runner")
 def test_workers_that_compete_for_jobs_waste_no_turn():
     tasks = Tasks("shop")
     call = tasks.task(abs, rate=6, per=600)

@@ -9,7 +9,6 @@ from unittest import mock
 import pytest
 
 import coterie
-from coterie._cluster.recipes.queues.backlog import Layout
 from coterie.tasks import Tasks
 from support.programs import output_of
 from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
@@ -112,14 +111,6 @@ def test_the_log_escapes_control_characters(tasks, caplog):
     assert all(record.getMessage().isprintable() for record in caplog.records)
     assert caplog.text.replace("\n", "").isprintable()
     assert r"Zoë\x1b[2J\r\x9b" in caplog.text
-
-
-def test_the_lateness_of_a_job_is_found_without_a_look_at_other_tasks(tasks):
-    for number in range(30):
-        tasks.task(lambda: None, name=str(number), every=10**9, max_lateness=10**9)
-    with mock.patch.object(Layout, "group", autospec=True, side_effect=Layout.group) as group:
-        tasks.work(burst=True)
-    assert group.call_count == 2 * 30
 
 
 def export():

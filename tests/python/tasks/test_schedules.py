@@ -9,8 +9,10 @@ from zoneinfo import ZoneInfo
 import pytest
 
 import coterie
+from coterie._cluster.recipes.queues.items import claim_of
 from coterie.tasks import Tasks
 from coterie.tasks._schedules import Scheduler
+from support.tasks.graphs import key_of
 
 BERLIN = ZoneInfo("Europe/Berlin")
 YEAR = 365 * 86_400
@@ -108,9 +110,9 @@ def test_a_new_period_leaves_the_job_of_a_paused_task_parked(tasks, look):
     task = tasks.task(every=60)(lambda: None)
     look(6000, keep=True)
     task.pause()
-    parked = [*tasks.client.kv.range(tasks._store.keys.items)]
+    parked = [*tasks.client.kv.range(key_of(tasks, "live/item/"))]
     assert look(6060, keep=True) == 1
-    assert [*tasks.client.kv.range(tasks._store.keys.items)] == parked
+    assert [*tasks.client.kv.range(key_of(tasks, "live/item/"))] == parked
 
 
 def test_workers_whose_clocks_disagree_do_not_enqueue_in_turns(tasks, look):
@@ -188,7 +190,7 @@ def test_a_task_gives_its_priority_to_periodic_and_other_jobs(tasks, look):
     order = []
     for _ in range(4):
         with tasks.queue.get(timeout=0) as item:
-            order.append(item._stored.name.decode())
+            order.append(claim_of(item).job.id)
     assert order[1:] == [jobs[0].id, ordinary.id, jobs[1].id]
 
 
@@ -203,10 +205,10 @@ def test_a_periodic_job_that_has_waited_too_long_is_canceled(tasks, look, start,
     calls = []
     tasks.task(name="bill", every=3600, max_lateness=600)(lambda: calls.append(1))
     look(3600, keep=True)
-    [entry] = tasks.client.kv.range(tasks.queue._keys.items)
+    [job] = tasks.jobs()
     look(start, keep=True)
     tasks.drain()
-    assert (len(calls), tasks.job(entry.key.decode().rpartition("/")[2]).status()) == (
+    assert (len(calls), tasks.job(job.id).status()) == (
         runs,
         "done" if runs else "canceled",
     )

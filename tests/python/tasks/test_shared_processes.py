@@ -8,9 +8,12 @@ import signal
 import pytest
 
 import coterie
+from coterie._cluster.recipes.queues.items import claim_of, mark_ended
+from coterie._cluster.recipes.queues.messages import Consumed
 from coterie._cluster.recipes.queues.workers import BatchTaker
 from coterie.tasks import Tasks
 from coterie.tasks._worker import Options
+from support.cluster.queue_keys import queue_key
 from support.consoles import signal_group
 from support.programs import read_program
 from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
@@ -41,18 +44,17 @@ def test_batches_keep_the_order_and_take_no_more_than_asked():
         taker = BatchTaker(queue)
         batches = [taker.take(6) for _ in range(3)]
         items = [item for batch in batches for item in batch]
-        kept = [("coterie/queue/numbers/result/0", b"done", 60.0)]
-        removed, taken = taker.exchange([(items[0], kept), *((item, []) for item in items[1:])], 6)
-        items += taken
-        assert (removed, [len(batch) for batch in (*batches, taken)]) == ([True] * 18, [6, 6, 6, 2])
-        assert [int(item.value) for item in items] == list(range(20))
-        assert (taker.take(6), queue.qsize(), client.kv[kept[0][0]]) == ([], 2, b"done")
-        client.kv.delete(items[18]._stored.key)
-        assert taker.exchange([(items[18], [(kept[0][0], b"again", 60.0)])], 6) == ([False], [])
-        assert client.kv[kept[0][0]] == b"done"
-        items[19].done()
+        ends, taken = taker.exchange([claim_of(item).end(Consumed(), 1) for item in items], 6)
+        for item in items:
+            mark_ended(item)
+        assert (ends, [len(batch) for batch in (*batches, taken)]) == (("stored",) * 18, [6, 6, 6, 2])
+        assert [int(item.value) for item in items + taken] == list(range(20))
+        assert (taker.take(6), queue.qsize()) == ([], 2)
+        client.kv.delete(queue_key("numbers", f"live/item/{claim_of(taken[0]).job.id}"))
+        assert taker.exchange([claim_of(taken[0]).end(Consumed(), 1)], 6) == (("lost",), [])
+        taken[1].done()
         with pytest.raises(coterie.LockLostError):
-            items[18].done()
+            taken[0].done()
 
 
 @pytest.mark.slow

@@ -14,7 +14,7 @@ from coterie.tasks import Fail, Postpone, Tasks, current_job
 from coterie.tasks._running import Outcome
 from coterie.tasks._settling import Settler
 from support.cluster.runners import any_runner_fixture  # noqa: F401 - a fixture
-from support.tasks.graphs import keys_left
+from support.tasks.graphs import key_of, keys_left
 from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
 from support.waiting import TIMEOUT, eventually
 
@@ -31,7 +31,7 @@ def same(tasks):
 
 
 def lose_worker(tasks):
-    tasks.client.kv.delete(prefix=tasks._store.keys.consumers)
+    tasks.client.kv.delete(prefix=key_of(tasks, "live/consumer/"))
 
 
 # Failures
@@ -213,7 +213,7 @@ def test_a_unique_job_absorbs_duplicates_while_it_runs_and_afterward(tasks):
     job = once.enqueue()
     tasks.drain()
     assert ids == [job.id] == [hook.options(key="7", unique_for=60).enqueue().id] != [canceled.id]
-    [key] = tasks.client.kv.range(tasks._store.key("unique", ""))
+    [key] = tasks.client.kv.range(key_of(tasks, "unique/"))
     assert 50 < tasks.client.kv.ttl(key.key) <= 61
     tasks.client.kv.delete(key.key)
     assert once.enqueue() != job
@@ -224,7 +224,7 @@ def test_a_unique_job_absorbs_duplicates_while_it_runs_and_afterward(tasks):
 def test_a_unique_job_keeps_its_result_for_as_long_as_it_absorbs(tasks, same):
     job = tasks.task(lambda: same.enqueue(1), name="hook").options(key="a", unique_for=86_400).enqueue()
     tasks.drain()
-    assert tasks.client.kv.ttl(tasks._store.key("result", job.id)) > 86_000
+    assert tasks.client.kv.ttl(key_of(tasks, f"result/{job.id}")) > 86_000
 
 
 def test_a_discarded_job_absorbs_no_duplicate(tasks):

@@ -28,6 +28,7 @@ from support.cluster.runners import any_runner_fixture  # noqa: F401 - a fixture
 from support.consoles import OWN_GROUP, signal_group
 from support.programs import read_program
 from support.systems import IS_WINDOWS, skip_on_windows
+from support.tasks.graphs import key_of
 from support.waiting import eventually, is_running
 
 pytestmark = pytest.mark.ci
@@ -189,7 +190,7 @@ def test_all_workers_together_enqueue_one_job_in_each_period(
         for now[0], count in ((6010, 1), (6059, 0), (6060, 1), (6030, 0), (9000, 1)):
             list(threads.map(Scheduler.enqueue_due, workers))
             assert tasks.queue.qsize() == count
-            tasks.client.kv.delete(prefix=tasks.queue._keys.items)
+            tasks.client.kv.delete(prefix=key_of(tasks, "live/item/"))
 
 
 @pytest.mark.usefixtures("any_runner")
@@ -283,7 +284,7 @@ def test_a_job_that_succeeds_after_its_worker_was_given_up_is_no_failure(tasks: 
     job = tasks.task(abs).enqueue(-1)
 
     def call_in_an_outage(*_: Any) -> Any:
-        tasks.client.kv.delete(prefix=tasks.queue._keys.consumers)
+        tasks.client.kv.delete(prefix=key_of(tasks, "live/consumer/"))
         with pytest.raises(Empty):
             tasks.queue.get(timeout=0)
         assert job.status() == "failed"

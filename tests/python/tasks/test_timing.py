@@ -17,24 +17,25 @@ def tasks():
         yield Tasks("shop", client, retry_delays=[500])
 
 
-def seconds_until(tasks, job):
-    return max(tasks._store.read(job.id).item.due - time.time(), 0)
+def seconds_until(job):
+    due = job.info().due_at
+    return 0 if due is None else due.timestamp() - time.time()
 
 
 def test_a_job_is_due_at_its_time_however_late_it_is_enqueued(tasks, monkeypatch):
     at = datetime.now(ZoneInfo("Asia/Tokyo")) + timedelta(hours=1)
     task = tasks.task(abs).options(at=at)
-    assert seconds_until(tasks, task.enqueue(1)) == pytest.approx(3600, abs=60)
+    assert seconds_until(task.enqueue(1)) == pytest.approx(3600, abs=60)
     monkeypatch.setattr(time, "time", lambda: at.timestamp() - 100)
-    assert seconds_until(tasks, task.enqueue(1)) == pytest.approx(100)
+    assert seconds_until(task.enqueue(1)) == pytest.approx(100)
 
 
 def test_a_past_time_is_due_at_once_and_a_later_option_replaces_an_earlier_one(tasks):
     task = tasks.task(abs)
     past = datetime(2000, 1, 1, tzinfo=UTC)
-    assert seconds_until(tasks, task.options(delay=900).options(at=past).enqueue(1)) == 0
+    assert seconds_until(task.options(delay=900).options(at=past).enqueue(1)) == 0
     job = task.options(at=past).options(delay=900).options(priority=1).enqueue(1)
-    assert seconds_until(tasks, job) == pytest.approx(900, abs=60)
+    assert seconds_until(job) == pytest.approx(900, abs=60)
 
 
 @pytest.mark.parametrize(
@@ -57,7 +58,7 @@ def test_a_task_has_its_own_retry_delays_whether_it_raises_or_dies(tasks):
     dies = tasks.task(name="dies", retry_delays=delays)(lambda: os._exit(3)).enqueue()
     other = tasks.task(name="other")(lambda: 1 / 0).enqueue()
     tasks.work(concurrency=1, burst=True)
-    waits = [seconds_until(tasks, job) for job in (raises, dies, other)]
+    waits = [seconds_until(job) for job in (raises, dies, other)]
     assert waits == pytest.approx([3600, 3600, 500], abs=120)
 
 

@@ -16,6 +16,7 @@ import pytest
 
 import coterie
 from coterie.tasks import Tasks
+from support.tasks.graphs import key_of
 
 BERLIN = ZoneInfo("Europe/Berlin")
 VALUES = [
@@ -109,7 +110,7 @@ def test_the_arguments_of_a_job_without_the_mark_are_plain_json(tasks):
     seen = []
     tasks.task(lambda value: seen.append(value) or {7: (1,)}, name="old")
     tasks.queue.put('{"task": "old", "args": [{"~tuple": [1]}], "kwargs": {}}')
-    [item] = tasks.client.kv.range(tasks._store.keys.items)
+    [item] = tasks.client.kv.range(key_of(tasks, "live/item/"))
     tasks.drain()
     assert seen == [{"~tuple": [1]}]
     assert tasks.job(item.key.decode().rpartition("/")[2]).result(timeout=0) == {7: (1,)}

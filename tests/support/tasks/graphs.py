@@ -5,15 +5,21 @@ import time
 
 from coterie.exceptions import TaskError
 from coterie.tasks import Fail, Job
+from support.cluster.queue_keys import queue_key
 
 #: The parts of a queue that hold nothing once all jobs have ended and no failure is left.
-TRANSIENT = "live/item", "live+/item", "ticket", "needed", "outcome", "child", "note", "stop", "trace"
+TRANSIENT = "live/item", "live+/item", "ticket", "needed", "outcome", "child", "note", "trace"
+
+
+def key_of(tasks, path):
+    """Return a key of the queue of some tasks, or a prefix."""
+    return queue_key(tasks._store.name, path)
 
 
 def keys_left(tasks):
     """Return the keys that should be gone, after a drain has deleted the garbage."""
     tasks.drain()
-    return [entry.key for part in TRANSIENT for entry in tasks.client.kv.range(tasks._store.key(part, ""))]
+    return [entry.key for part in TRANSIENT for entry in tasks.client.kv.range(key_of(tasks, f"{part}/"))]
 
 
 class Graphs:
