@@ -167,6 +167,12 @@ def test_a_plain_put_is_one_transaction_and_reads_no_key(connect, spy):
     assert [is_write(*request) for request in requests] == [True, True]
 
 
+def test_the_counts_of_a_queue_without_consumers_need_no_copy(connect, monkeypatch):
+    run_in_client(monkeypatch)
+    monkeypatch.delattr(SwappingRunner, "_read_queue")
+    assert filled(connect(), 3).counts() == {"waiting": 3, "running": 0, "failed": 0}
+
+
 def test_a_put_with_a_key_reads_only_the_items_with_that_key(connect, spy):
     requests = []
     filled(client := connect(), 3)

@@ -24,6 +24,7 @@ from coterie._cluster.recipes.queues.messages import (
     Enqueue,
     Interrupted,
     NewJob,
+    ReadConsumers,
     ReadHeld,
     ReadSize,
     Retry,
@@ -241,7 +242,9 @@ class WorkQueue(Uncopied, Closing):
         ...         print(mails.counts())
         {'waiting': 0, 'running': 1, 'failed': 0}
         """
-        running = len(self._machine.ask(ReadHeld()))
+        # Without members, finding the running items means reading the whole queue.
+        may_run = self._machine.is_on_members or self._machine.ask(ReadConsumers())
+        running = len(self._machine.ask(ReadHeld())) if may_run else 0
         size = self._machine.ask(ReadSize())
         return {"waiting": max(size.queued - running, 0), "running": running, "failed": size.failed}
 

@@ -38,6 +38,7 @@ from coterie._cluster.recipes.queues.new_items import REQUEST_MAX
 from coterie._cluster.recipes.rate_decisions_sync import decide, give_back
 from coterie._cluster.recipes.rates import Rate
 from coterie.exceptions import (
+    AuthError,
     CompactedError,
     CoterieError,
     OverloadedError,
@@ -377,7 +378,8 @@ def _last_part(path: bytes) -> bytes:
 def _is_unwritable(plan: Plan, error: RequestError) -> bool:
     """Return whether a plan has failed because the store is full, or an earlier release's value is too large."""
     is_large = any(len(value) > _VALUE_MAX for _, (value, _) in plan.puts)
-    return isinstance(error, QuotaError) or (is_large and type(error) is RequestError)
+    has_other_cause = isinstance(error, (AuthError, OverloadedError, StoppedError))
+    return isinstance(error, QuotaError) or (is_large and not has_other_cause)
 
 
 def _as_of(reply: QueueReply, planned_at: int, revision: int) -> QueueReply:
