@@ -255,13 +255,14 @@ class Run:
         await process.client.kv.put(f"keys/{name}", self.keys[name])
 
     async def compute(self, process: Process) -> None:
-        async def double(number: int) -> int:
-            assert number not in self.computed
-            self.computed.add(number)
+        async def double(number: int, computed: set[int]) -> int:
+            assert number not in computed
+            computed.add(number)
             return 2 * number
 
         number = self.random.randrange(3)
-        assert await process.client.cached("double", ttl=3600)(double)(number) == 2 * number
+        cached = process.client.cached("double", ttl=3600, ignore=["computed"])(double)
+        assert await cached(number, self.computed) == 2 * number
 
     async def meet(self, _process: Process) -> None:
         waits = [
