@@ -1,14 +1,19 @@
 """Workers run on etcd, which lacks some requests of a batch, and report to Sentry."""
 
+import contextlib
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 import coterie
+from coterie._cluster.recipes.queues.workers import BatchTaker
 from coterie.tasks import Tasks
 from support.programs import read_program
 from support.tasks.graphs import check_random_graph, keys_left
 from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
+from support.waiting import eventually
 
 
 @pytest.fixture
@@ -72,3 +77,51 @@ def test_workers_run_a_join_and_a_loop(client):
     tasks.work(concurrency=8, processes=1, burst=True, fork=True)
     assert job.result(timeout=0) == sum(range(300))
     assert keys_left(tasks) == []
+
+
+@pytest.mark.ci
+def test_clients_that_race_add_one_job_for_a_key(client):
+    tasks = Tasks("raced", client)
+    task = tasks.task(abs)
+    with ThreadPoolExecutor(8) as threads:
+        for key in range(10):
+            assert len({*threads.map(task.options(key=key).enqueue, range(8))}) == 1
+    assert tasks.queue.qsize() == 10
+
+
+def test_workers_that_compete_for_jobs_waste_no_turn(client):
+    tasks = Tasks("turns", client)
+    task = tasks.task(abs, rate=6, per=600)
+    with contextlib.ExitStack() as stack, ThreadPoolExecutor(3) as threads:
+        takers = [BatchTaker(stack.enter_context(tasks._store.worker_queue())) for _ in range(3)]
+
+        def take_and_finish():
+            return [
+                item.done() for items in threads.map(lambda taker: taker.take(1), takers) for item in items
+            ]
+
+        for number in range(6):
+            task.enqueue(number)
+            eventually(take_and_finish)  # a copy may be behind
+
+
+@pytest.mark.ci
+def test_a_worker_outlasts_compactions(client):
+    tasks = Tasks("compacted", client)
+    task = tasks.task(abs)
+    is_over = threading.Event()
+
+    def compact():
+        while not is_over.is_set():
+            client.compact(client.kv.put("other", ""))
+
+    with ThreadPoolExecutor(1) as thread:
+        compacting = thread.submit(compact)
+        try:
+            for number in range(3):
+                job = task.enqueue(-number)
+                tasks.work(concurrency=1, burst=True)
+                assert job.result(timeout=0) == number
+        finally:
+            is_over.set()
+        compacting.result()

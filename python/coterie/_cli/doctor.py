@@ -60,6 +60,7 @@ With --json, each finding has one of these faults:
   the doctor first waits up to 10 seconds, because the workers may be restarting.
 - refused jobs: A worker has given jobs back, because it cannot import their task or does not accept their arguments.
 - paused task: A paused task has due jobs.
+- many failures: The failed jobs of a queue take a quarter of the quota or more.
 - queues unknown: The members look healthy, but did not count the jobs in time.
 
 With roles, the doctor checks only the queues that you may read in full.

@@ -15,7 +15,7 @@ import pytest
 
 import coterie
 import coterie.testing
-from coterie.tasks import Postpone, Tasks, current_job
+from coterie.tasks import Fail, Postpone, Tasks, current_job
 from coterie.tasks._running import Outcome
 from coterie.tasks._schedules import Scheduler
 from coterie.tasks._settling import Settler
@@ -320,6 +320,31 @@ def test_any_worker_ends_a_job_that_has_returned_another(tasks, fails):
         outcome = Outcome("given up") if fails else Outcome("done", result=b"1")
         settler.run(queue.get(timeout=TIMEOUT), lambda _: outcome)
     assert (job.status(), len(tasks.jobs(task="old.on_failure"))) == ("failed" if fails else "done", fails)
+
+
+def test_a_job_cannot_return_a_job_of_another_queue(tasks):
+    render = Tasks("heavy", tasks.client).task(abs)
+    job = tasks.task(lambda: render.enqueue(1), name="fulfill").enqueue()
+    tasks.drain()
+    assert (job.status(), job.info().tries) == ("failed", 1)
+    assert "register both tasks with one Tasks object" in job.info().error
+
+
+def test_a_loop_of_tasks_with_handlers_takes_constant_space_and_runs_both_handlers(tasks):
+    sizes, handled = [], set()
+
+    def step(page):
+        sizes.append(tasks.queue.qsize())
+        if page == 200:
+            raise Fail("the last page")
+        return (fetch if page % 2 else parse).enqueue(page + 1)
+
+    fetch, parse = (tasks.task(step, name=name) for name in ("fetch", "parse"))
+    for task in (fetch, parse):
+        task.on_failure(lambda failure: handled.add(failure.task))
+    job = fetch.enqueue(0)
+    tasks.drain()
+    assert (job.status(), handled, max(sizes[100:])) == ("failed", {"fetch", "parse"}, max(sizes[:100]))
 
 
 def test_a_job_cannot_return_itself_or_a_job_that_waits_for_it(tasks, same):

@@ -16,10 +16,12 @@ import coterie
 import coterie.testing
 from coterie._cluster.recipes.queues.items import claim_of
 from coterie._cluster.recipes.queues.workers import BatchTaker
-from coterie.tasks import Postpone, Tasks, current_job
+from coterie.tasks import Fail, Postpone, Tasks, current_job
+from coterie.tasks._running import Outcome
 from coterie.tasks._settling import Settler
 from support.cluster.quota import fill_store, make_room
 from support.cluster.runners import any_runner_fixture  # noqa: F401 - a fixture
+from support.tasks.graphs import key_of
 from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
 from support.waiting import TIMEOUT, eventually
 
@@ -140,6 +142,41 @@ def test_the_lowest_concurrency_of_a_living_worker_holds(tasks, take):
         assert len(take(wider)) == 1
         assert tasks.counts()["abs"].waits_for == {"concurrency": 7}
     assert len(take(wider)) == 4
+
+
+def test_a_job_that_waits_for_a_retried_dependency_holds_no_line(tasks):
+    errors = [Fail("down")]
+
+    def charge():
+        if errors:
+            raise errors.pop()
+
+    def notify(payment):
+        if isinstance(payment, coterie.TaskError):
+            first.retry()
+            raise payment
+
+    first = tasks.task(charge).options(line="ann").enqueue()
+    second = tasks.task(notify).options(line="ann", allow_failures=True).enqueue(first)
+    third = tasks.task(abs).options(line="ann").enqueue(1)
+    tasks.drain()
+    assert [job.status() for job in (first, second, third)] == ["done"] * 3
+
+
+@pytest.mark.parametrize(("limit", "options"), [({}, {"line": "ann"}), ({"concurrency": 1}, {})])
+def test_the_late_success_of_a_lost_try_frees_nothing_that_another_try_uses(tasks, limit, options):
+    first, second = tasks.task(abs, **limit).options(**options).enqueue_many([(1,), (2,)])
+    with tasks._store.worker_queue() as lost, tasks._store.worker_queue() as healthy:
+        settlers = [Settler(tasks._store, queue, threading.Event()) for queue in (lost, healthy)]
+        late = settlers[0].begin(lost.get(timeout=0))
+        tasks.client.kv.delete(prefix=key_of(tasks, "live/consumer/"))
+        current = settlers[1].begin(healthy.get(timeout=TIMEOUT))
+        current.note_start("abs", 5)
+        settlers[0].end([(late, Outcome("done", result=b"1"))])
+        assert (settlers[1].taker.take(1), second.status()) == ([], "waiting")
+        settlers[1].end([(current, Outcome("failed"))])
+    tasks.drain()
+    assert (first.result(timeout=0), first.info().tries, second.result(timeout=0)) == (1, 2, 2)
 
 
 def test_a_copy_that_is_behind_a_take_of_the_members_takes_nothing(monkeypatch):

@@ -51,6 +51,13 @@ def test_an_unclear_time_is_refused(tasks, options, message):
         tasks.task(abs).options(**options)
 
 
+@pytest.mark.parametrize("option", ["delay", "expires"])
+def test_a_time_that_cannot_be_shown_is_refused(tasks, option):
+    with pytest.raises(coterie.ConfigError, match=f"{option}=1.8e\\+12, which ends after the year 9999"):
+        tasks.task(abs).options(**{option: 1_800_000_000_000}).enqueue(1)
+    assert tasks.jobs() == []
+
+
 @pytest.mark.slow
 def test_a_task_has_its_own_retry_delays_whether_it_raises_or_dies(tasks):
     delays = [0, timedelta(hours=1)]

@@ -277,7 +277,11 @@ impl Timestamp {
     /// Converts seconds since 1970. An earlier time becomes 0.
     pub fn of_seconds(seconds: f64) -> Self {
         // The product of all the seconds would be rounded twice.
-        Self((seconds as u64).saturating_mul(1_000_000).saturating_add((seconds.fract() * 1e6).round_ties_even() as u64))
+        Self(
+            (seconds as u64)
+                .saturating_mul(1_000_000)
+                .saturating_add((seconds.fract() * 1e6).round_ties_even() as u64),
+        )
     }
 
     /// Returns the seconds since 1970.

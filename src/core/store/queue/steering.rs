@@ -5,9 +5,10 @@ use bytes::Bytes;
 use super::job::{Home, Job, Timing};
 use super::lookups::Found;
 use super::lookups::Reading::{Binding, Loose};
-use super::{JobStatus, NoticeKind, QueueMachine, Step};
+use super::{JobStatus, NoticeKind, QueueMachine, Step, remains};
 use crate::store::Revision;
 use crate::store::scheduler::keys::{self, HANDLER_DUE, Note, PROFILES, Returned};
+use crate::store::work::TICKETS;
 
 impl QueueMachine<'_> {
     pub(super) fn cancel_by_request(&mut self, name: &[u8], stops: bool) -> Step {
@@ -149,6 +150,10 @@ impl QueueMachine<'_> {
             return self.cancel(&job, false);
         }
         job.timing = Timing::Due;
+        // In a line, the time of the ticket is the job's place.
+        if job.line.is_none() && !self.batch.bounds.refuses_puts {
+            self.batch.put(&[TICKETS, name].concat(), remains::ticket(self.now));
+        }
         self.rewrite(&mut job);
         Ok(())
     }

@@ -225,7 +225,7 @@ def test_a_consumer_that_may_not_read_the_items_is_not_told_that_there_are_none(
         jobs = ann.queue("x")
         with pytest.raises(coterie.AuthError, match="read"):
             jobs.get(timeout=0)
-        admin.roles.grant("ann", read="coterie/queue/x/live/")
+        admin.roles.grant("ann", read="coterie/queue/x/")
         with jobs.get(timeout=TIMEOUT) as job:
             assert job.value == b"item"
 

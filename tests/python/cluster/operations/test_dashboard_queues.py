@@ -123,8 +123,7 @@ def test_the_filter_matches_each_part_of_a_dotted_name(client: Client) -> None:
         assert reader(client).queue("django.default.mail", search, 0)["tasks"]["count"] == count
 
 
-def test_the_failures_of_one_task_can_be_listed(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(queues, "_VALUES_PAGE", 2)
+def test_the_failures_of_one_task_can_be_listed(client: Client) -> None:
     tasks = Tasks("shop", client)
     jobs = fail_jobs(tasks, "charge", 3)
     fail_jobs(tasks, "charge_back", 2)
@@ -155,6 +154,22 @@ def test_a_worker_that_restarts_is_no_finding(monkeypatch: pytest.MonkeyPatch) -
         monkeypatch.setattr(doctor_command, "time", clock)
         monkeypatch.setenv("COTERIE_SECRET", cluster.secret.decode())
         assert main(["doctor", cluster.url, "--timeout", "30"]) == 0
+
+
+def test_the_doctor_names_the_queue_whose_failures_fill_the_store(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with coterie.Cluster(1, quota=1 << 20) as cluster, cluster.connect(timeout=TIMEOUT) as client:
+        monkeypatch.setenv("COTERIE_SECRET", cluster.secret.decode())
+        tasks = Tasks("shop", client, tries=1)
+        for count, status in ((10, 0), (20, 1)):
+            tasks.task(abs, name=f"charge{count}").enqueue_many([("x" * 10_000,)] * count)
+            tasks.drain()
+            assert main(["doctor", cluster.url, "--timeout", "30"]) == status
+        said = " ".join(capsys.readouterr().out.split())
+        assert "the 30 failures of the queue 'shop' take about 3" in said
+        main(shlex.split(said[said.index("coterie jobs") :])[1:])
+        assert (len(tasks.failures()), main(["doctor", cluster.url, "--timeout", "30"])) == (10, 0)
 
 
 def test_findings_cover_the_queues_that_the_table_leaves_out(client: Client) -> None:

@@ -229,7 +229,7 @@ def transaction_question(
 ) -> Json:
     """Return the request for a transaction."""
     return {
-        "compare": [_condition(*condition(*compare)) for compare in compares],
+        "compare": [_condition(*condition(*compare), is_prefix=compare[3]) for compare in compares],
         "success": [_step(*step) for step in success],
         "failure": [_step(*step) for step in failure],
     }
@@ -282,9 +282,11 @@ def _result(answer: Json) -> list[RawEntry] | int | None:
     return None
 
 
-def _condition(what: str, comparison: str, key: bytes, expected: bytes | int) -> dict[str, str]:
+def _condition(
+    what: str, comparison: str, key: bytes, expected: bytes | int, *, is_prefix: bool
+) -> dict[str, str]:
     return {
-        "key": text_of(key),
+        **_key_or_prefix(key, is_prefix=is_prefix),
         "result": _COMPARISONS[comparison],
         "target": _TARGETS[what],
         what: text_of(expected) if isinstance(expected, bytes) else str(expected),
@@ -295,5 +297,9 @@ def _step(kind: str, key: Key, more: Value | bool) -> dict[str, dict[str, str]]:
     name = encoded(key)
     if kind == "put":
         return {"request_put": {"key": text_of(name), "value": text_of(value_bytes(more))}}
-    question = key_question(*key_range(name, None, prefix=True)) if more else {"key": text_of(name)}
+    question = _key_or_prefix(name, is_prefix=bool(more))
     return {"request_delete_range" if kind == "delete" else "request_range": question}
+
+
+def _key_or_prefix(key: bytes, *, is_prefix: bool) -> dict[str, str]:
+    return key_question(*key_range(key, None, prefix=True)) if is_prefix else {"key": text_of(key)}
