@@ -1,25 +1,32 @@
-"""Measures what a large backlog of blocked jobs costs one member: the time of a take, and the memory for each job.
+"""Measures what a large backlog of blocked jobs costs: the time of a take, the memory for each job, and delays of writes.
 
     python benches/bench_scheduler.py [--jobs 1000,1000000]
 
 The jobs are in lines of ten. Half of the lines belong to a paused task. Each request finishes one job and takes the next.
+Another client keeps writing while the first worker starts, and while one of the three members restarts.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import contextlib
+import threading
 import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from statistics import median
 
 import psutil
 
 import coterie
+from coterie._cluster.recipes.queues.items import claim_of, mark_ended
+from coterie._cluster.recipes.queues.messages import Consumed
 from coterie._cluster.recipes.queues.workers import BatchTaker
 from coterie.tasks import Tasks
 
 LINE_LENGTH = 10
-TAKES = 400
+TAKES = 200
 
 
 def main() -> None:
@@ -27,10 +34,10 @@ def main() -> None:
     parser.add_argument("--jobs", default="1000,1000000", help="the sizes of the backlogs")
     for count in map(int, parser.parse_args().jobs.split(",")):
         with (
-            coterie.Cluster(1, processes=True, quota=4 << 30) as cluster,
+            coterie.Cluster(3, processes=True, quota=4 << 30) as cluster,
             cluster.connect(timeout=60) as client,
         ):
-            measure(Tasks("bench", client), count, psutil.Process(cluster.pid(0)))
+            measure(Tasks("bench", client), count, cluster)
 
 
 async def fill(tasks: Tasks, count: int) -> None:
@@ -45,24 +52,56 @@ async def fill(tasks: Tasks, count: int) -> None:
     await asyncio.gather(*(produce() for _ in range(64)))
 
 
-def measure(tasks: Tasks, count: int, member: psutil.Process) -> None:
+@contextlib.contextmanager
+def writing(client: coterie.Client, event: str) -> Iterator[None]:
+    """Write a key again and again, and print the longest time that a write has taken."""
+    is_over = threading.Event()
+
+    def write() -> float:
+        longest = 0.0
+        while not is_over.wait(0.002):
+            start = time.perf_counter()
+            client.kv["probe"] = ""
+            longest = max(longest, time.perf_counter() - start)
+        return longest
+
+    with ThreadPoolExecutor(1) as thread:
+        longest = thread.submit(write)
+        try:
+            yield
+        finally:
+            is_over.set()
+    print(f"  the longest write {event}: {longest.result() * 1e3:.0f} ms")
+
+
+def measure(tasks: Tasks, count: int, cluster: coterie.Cluster) -> None:
+    member = psutil.Process(cluster.pid(0))
     before = member.memory_info().rss
     asyncio.run(fill(tasks, count))
+    print(f"{count:,} jobs: {(member.memory_info().rss - before) / count:,.0f} bytes for each")
+    with writing(tasks.client, "while the first worker starts"):
+        print(f"  a take: {median(time_takes(tasks)) * 1e6:.0f} µs")
+    follower = (cluster.wait_for_leader(60) + 1) % 3
+    with writing(tasks.client, "while a follower restarts"):
+        cluster.kill(follower)
+        cluster.restart(follower)
+        time_takes(tasks)
+        time.sleep(5)
+
+
+def time_takes(tasks: Tasks) -> list[float]:
     times = []
     with tasks._store.worker_queue() as queue:  # noqa: SLF001 - the request that a worker sends
         taker = BatchTaker(queue)
-        start = time.perf_counter()
         [item] = taker.take(1)
-        first = time.perf_counter() - start
-        size = (member.memory_info().rss - before) / count
         for _ in range(TAKES):
             start = time.perf_counter()
-            _, [item] = taker.exchange([(item, [])], 1)
+            _, [taken] = taker.exchange([claim_of(item).end(Consumed(), 1)], 1)
             times.append(time.perf_counter() - start)
+            mark_ended(item)
+            item = taken
         item.done()
-    print(
-        f"{count:>9,} jobs: a take {median(times) * 1e6:.0f} µs, the first {first:.2f} s; {size:,.0f} bytes for each job"
-    )
+    return times
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Jobs with lines, limits and pauses survive kills of workers and members: none is lost, and no rule is broken."""
+"""Jobs with lines, limits, pauses and dependencies survive kills of workers and members: none is lost, and no rule is broken."""
 
 import contextlib
 import itertools
@@ -13,9 +13,9 @@ from typing import NamedTuple
 import pytest
 
 import coterie
-from coterie._cluster.client.cores import OUTAGES
 from coterie.tasks import Tasks
 from support.programs import read_program
+from support.tasks.killed_graphs import check_graphs_under_kills, persist
 
 JOBS = int(os.environ.get("COTERIE_CHAOS_JOBS", "100000"))
 LINE_LENGTH = 20
@@ -42,12 +42,6 @@ def enqueue(tasks):
             [task] = choices([*variants.values()], weights=[70, 24, 3, 3])
             task.options(line=str(line)).enqueue_many((line, number) for number in half)
     return variants["paused"]
-
-
-def persist(call):
-    while True:
-        with contextlib.suppress(*OUTAGES):
-            return call()
 
 
 def read_runs(path):
@@ -112,3 +106,17 @@ def test_no_job_is_lost_and_no_rule_is_broken(tmp_path):
     assert all(start - runs[0].start >= number // RATE - 1 for number, start in enumerate(limited))
     starts = [run.start for run in runs if run.task == "paused"]
     assert not any(since < start < until for since, until in pauses for start in starts)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("jobs", [pytest.param(JOBS // 10, marks=pytest.mark.ci), JOBS])
+def test_graphs_end_rightly(tmp_path, jobs):
+    with coterie.Cluster(3, processes=True) as cluster, cluster.connect(timeout=30) as client:
+
+        def restart_leader():
+            cluster.kill(leader := cluster.wait_for_leader(60))
+            cluster.restart(leader)
+
+        variables = {"COTERIE_URL": cluster.url, "COTERIE_SECRET": cluster.secret.decode()}
+        check_graphs_under_kills(client, jobs, tmp_path, variables, restart_leader)

@@ -15,7 +15,7 @@ from support.programs import run_python
 RELEASE = Path(os.environ["COTERIE_LAST_RELEASE"])
 
 #: The programs that must be changed, each with some words of its upgrade step in the changelog.
-UPGRADED: dict[str, str] = {}
+UPGRADED: dict[str, str] = {"docs/upgrading.md:107": "also moves its directory to format 12"}
 
 #: The programs that pytest runs, each with its arguments. The last two start the tutorial's files and the scripts.
 PROJECTS = {

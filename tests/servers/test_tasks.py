@@ -1,6 +1,7 @@
 """Workers run on etcd, which lacks some requests of a batch, and report to Sentry."""
 
 import contextlib
+import itertools
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -12,6 +13,7 @@ from coterie._cluster.recipes.queues.workers import BatchTaker
 from coterie.tasks import Tasks
 from support.programs import read_program
 from support.tasks.graphs import check_random_graph, keys_left
+from support.tasks.killed_graphs import check_graphs_under_kills
 from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
 from support.waiting import eventually
 
@@ -125,3 +127,15 @@ def test_a_worker_outlasts_compactions(client):
         finally:
             is_over.set()
         compacting.result()
+
+
+@pytest.mark.timeout(1800)
+def test_graphs_end_rightly_although_workers_and_etcd_are_killed(client, servers, tmp_path):
+    etcd, rounds = servers("etcd"), itertools.count()
+
+    def restart_now_and_then():
+        if next(rounds) % 10 == 3:
+            etcd.stop()
+            etcd.start()
+
+    check_graphs_under_kills(client, 5000, tmp_path, {"COTERIE_URL": etcd.url}, restart_now_and_then)

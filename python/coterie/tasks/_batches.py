@@ -10,7 +10,7 @@ from datetime import datetime
 from typing import Any, NamedTuple, cast
 
 from coterie._base.awaitables import in_thread
-from coterie._cluster.recipes.queues.messages import Enqueue, NewJob, Parent
+from coterie._cluster.recipes.queues.messages import Enqueue, NewJob
 from coterie._cluster.recipes.queues.new_items import BATCH_MAX, REQUEST_MAX, check_size, new_ids
 from coterie.exceptions import ConfigError, CoterieError, RequestError, TaskError, UnavailableError
 from coterie.tasks import _framework as framework
@@ -119,8 +119,7 @@ class Batches:
             expires=None if options.expires is None else self._time_of("expires", options.expires, now),
             allows_failures=options.allow_failures,
             unique_for=options.unique_for,
-            parent=parent
-            and Parent(parent.depth, parent.name if parent.store is self._store else "", self._tries > 1),
+            parent=parent.as_parent(self._store, self._tries) if parent else None,
         )
 
     def _time_of(self, option: str, value: float | datetime, now: float) -> float:

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from coterie._base.awaitables import in_thread
 from coterie._base.exports import public
 from coterie._cluster.client.cores import OUTAGES
-from coterie._cluster.recipes.queues.messages import ParentEnded, ReadChildren, RecordChildren, Report
+from coterie._cluster.recipes.queues.messages import Parent, ParentEnded, ReadChildren, RecordChildren, Report
 from coterie._cluster.recipes.queues.producers_sync import error_of
 from coterie.exceptions import QuotaError
 from coterie.tasks._store import JobStore
@@ -119,6 +119,10 @@ class Run:
     def end(self) -> None:
         """Note that the try has ended. A thread or an asyncio task that it has left no longer counts as part of it."""
         del _runs[id(self.job)]
+
+    def as_parent(self, store: JobStore, tries: int) -> Parent:
+        """Return how a store knows this job, when it enqueues children there that have so many tries."""
+        return Parent(self.depth, self.name if store is self.store else "", tries > 1)
 
     def record_for(self, call: object) -> str:
         """Return the name of the record of a call's job, which is the same in each try; nothing after too many calls.

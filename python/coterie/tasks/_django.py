@@ -38,7 +38,7 @@ from coterie._cluster.client.arguments import checked_flag
 from coterie._cluster.connect.client_sync import Client
 from coterie._cluster.connect.following import has_shared_client, shared_client
 from coterie._cluster.recipes.queues.items import Retries
-from coterie._cluster.recipes.queues.messages import Enqueue, JobDetails, NewJob, Parent, Release
+from coterie._cluster.recipes.queues.messages import Enqueue, JobDetails, NewJob, Release
 from coterie._cluster.recipes.queues.new_items import check_size, checked_delay, new_ids
 from coterie._cluster.recipes.queues.reasons import described, in_words
 from coterie.exceptions import ConfigError
@@ -140,7 +140,7 @@ class DjangoBackend(BaseTaskBackend):  # type: ignore[misc]
             else None
         )
         store = self.store(task.queue_name)
-        new = NewJob(*new_ids(1), to_json(job))
+        new = NewJob(new_ids(1)[0], to_json(job))
         check_size(store.prefix, len(new.call))
         parent = current_run()
         call = [store.name, job["task"], job["args"], job["kwargs"]]
@@ -151,7 +151,7 @@ class DjangoBackend(BaseTaskBackend):  # type: ignore[misc]
             # That try may have died in its transaction, and left the job held.
             holds.after_commit(functools.partial(store.change, Release([earlier], due)))
             return result
-        lineage = parent and Parent(parent.depth, parent.name if parent.store is store else "")
+        lineage = parent.as_parent(store, 0) if parent else None
 
         def add() -> None:
             command = Enqueue([new], -job["priority"], due, parent=lineage)

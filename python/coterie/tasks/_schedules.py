@@ -149,7 +149,7 @@ class Scheduler:
     def _enqueue(self, task: TaskSpec, start: float, marks: list[Mark], *, is_due: bool) -> bool:
         """Set the keys of a period, and add its job if it is due. Return False if the keys have changed."""
         call, _ = task.encoded((), {}, None, time.time())
-        jobs = [NewJob(*new_ids(1, json.dumps([task.name])), call)] if is_due else []
+        jobs = [NewJob(new_ids(1, json.dumps([task.name]))[0], call)] if is_due else []
         # A job that is exactly as late as allowed still starts.
         expires = start + task.max_lateness + _TICK if task.max_lateness < inf else None
         command = Enqueue(jobs, task.priority, expires=expires, is_periodic=True, marks=marks)

@@ -60,14 +60,3 @@ def test_an_equal_argument_finds_a_result_of_the_release_for_a_plain_one(version
         result = old(f"function({plain})")
         new(f"function.invalidate({argument})")
         assert old(f"function({plain})") != result
-
-
-def test_our_results_can_be_invalidated_after_the_release_has_invalidated_and_evicted_others(versions):
-    old, new = versions
-    for number in range(100):
-        result = new(f"function({number}.0)")
-        old(f"function({number}), function.invalidate({number}), function('{number}')")
-    assert new("function(99.0)") == result
-    for number in range(100):
-        new(f"function.invalidate({number}), function.invalidate('{number}')")
-    assert new("client.kv.count('coterie/cached/')") == 0

@@ -55,18 +55,16 @@ def use_handles(data):
     handles["object"]["key"] = "value"
     handles["counter"].add(2)
     handles["queue"].put("item")
-    jobs = [handles["Job"], handles["Task"].enqueue(4, 5), handles["Task with options"].enqueue(6, 7)]
-    handles["Tasks"].work(concurrency=1, burst=True)
-    return [job.result(timeout=0) for job in jobs], handles["client"].kv["written by"]
+    return handles["Job"].result(timeout=0), handles["client"].kv["written by"]
 
 
 @both_picklers
 def test_the_release_uses_handles(in_release, dumps):
     with coterie.Cluster(1) as cluster, cluster.connect() as client:
         handles = {name: each for name, each in samples.handles(client).items() if "cached" not in name}
-        assert in_release(use_handles, dumps(handles)) == ([5, 9, 13], in_release.version.encode())
+        handles["Tasks"].drain()
+        assert in_release(use_handles, dumps(handles)) == (5, in_release.version.encode())
         assert (handles["object"]["key"], handles["counter"].add(1)) == ("value", 3)
-        assert handles["Job"].result(timeout=0) == 5
         with handles["queue"].get(timeout=30) as item:
             assert item.value == b"item"
 

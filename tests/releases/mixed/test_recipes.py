@@ -40,12 +40,6 @@ class Ledger:
     def all(self):
         return self.entries
 
-def error_of(call):
-    try:
-        return str(call())
-    except coterie.ConfigError as error:
-        return str(error)
-
 def in_cents(prices, version):
     return {name: 100 * price for name, price in prices.items()}
 """
@@ -74,7 +68,6 @@ class Run:
         self.peers = {name: f"127.0.0.1:{port}" for name, port in zip("abc", ports, strict=True)}
         self.members = {name: self.member(name, self.pythons[name == "c"]) for name in self.peers}
         self.entries, self.sum, self.prices = list[tuple[int, int]](), 0, dict[int, int]()
-        self.is_state_stored = False
         # The tries of each item, the items in progress being in `Process.taken`.
         self.items, self.failures = dict[bytes, int](), list[bytes]()
         self.clients = [
@@ -90,8 +83,7 @@ class Run:
             print(number, step.__name__)  # noqa: T201 - shown if the test fails
             step(self.random.choice(self.clients))
             client = self.random.choice(self.clients)
-            if self.may_use_ledger(client):
-                assert client("ledger.all()") == self.entries
+            assert client("ledger.all()") == self.entries
             assert client("prices.copy()") == self.prices
             assert client("jobs.qsize(), sorted(jobs.failures())") == (len(self.items), sorted(self.failures))
 
@@ -114,21 +106,11 @@ class Run:
             FEE=fee,
             taken={},
             client=f"coterie.connect('coterie://{','.join(self.peers.values())}', timeout=30)",
+            ledger="client.object('ledger', Ledger)",
             prices="client.object('prices', dict, linearizable=True)",
             jobs=f"client.queue('jobs', tries={TRIES}, ttl=600, retry_delays=[0])",
         )
-        if python == sys.executable or not self.is_state_stored:
-            client.assign(ledger="client.object('ledger', Ledger)")
         return client
-
-    def may_use_ledger(self, client: Process) -> bool:
-        """Return whether a client can use the ledger. The release must raise once this build has changed it."""
-        if client.python == sys.executable or not self.is_state_stored:
-            return True
-        assert "needs Coterie 0.11 or later" in client("error_of(lambda: client.object('ledger', Ledger))")
-        for use in ("all()", "book(0)") if client("'ledger' in globals()") else ():
-            assert "needs Coterie 0.11 or later" in client(f"error_of(lambda: ledger.{use})")
-        return False
 
     def upgrade(self, _client: Process) -> None:
         """Replace a member by one of this build. After the second one, no member of the release is left."""
@@ -155,11 +137,6 @@ class Run:
         self.clients[self.clients.index(client)] = self.client(python, fee)
 
     def book(self, client: Process) -> None:
-        # In the first half of a run, this build only reads what the release stores.
-        is_ours = client.python == sys.executable
-        if not self.may_use_ledger(client) or (is_ours and self.step < STEPS // 2):
-            return
-        self.is_state_stored |= is_ours
         self.entries.append((number := next(self.numbers), client.fee))
         assert client(f"ledger.book({number})") == self.entries
 

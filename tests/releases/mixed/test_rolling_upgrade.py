@@ -20,7 +20,7 @@ from support.waiting import eventually
 
 NAMES = "abc"
 HOUR = 3600
-RELEASE_FORMAT = 10
+RELEASE_FORMAT = 11
 TAKE_A_TURN = f"client.rate_limit('partner', 100, per={HOUR}).try_acquire().remaining"
 SHOP = """
 from coterie.tasks import Tasks
@@ -157,10 +157,9 @@ def test_jobs_run_and_a_rate_limit_counts_throughout(deployment):
     clients = [deployment.client(python, prelude) for python in (deployment.release, sys.executable)]
     (deployment.directory / "shop.py").write_text(SHOP)
     url = f"coterie://{','.join(deployment.peers.values())}"
-    for python in ([deployment.release, "-E"], [sys.executable]):
-        words = [*python, "-m", "coterie", "worker", "shop", "--processes=1"]
-        worker = subprocess.Popen(words, cwd=deployment.directory, env=os.environ | {"COTERIE_URL": url})
-        deployment.stack.callback(deployment.stack.enter_context(worker).kill)
+    words = [sys.executable, "-m", "coterie", "worker", "shop", "--processes=1"]
+    worker = subprocess.Popen(words, cwd=deployment.directory, env=os.environ | {"COTERIE_URL": url})
+    deployment.stack.callback(deployment.stack.enter_context(worker).kill)
     for client in clients:
         client.assign(load=f"begin({url!r})")
 
