@@ -237,7 +237,8 @@ def test_wrong_calls_and_settings_are_refused(settings):
 
 def due_in(client):
     """Return the seconds until each job of the default queue is due, rounded to tens."""
-    entries = client.kv.range("coterie/queue/django.default.default/live/item/")
+    prefix = "coterie/queue/django.default.default"
+    entries = [entry for part in ("live", "live+") for entry in client.kv.range(f"{prefix}/{part}/item/")]
     times = [json.loads(entry.value.partition(b"\n")[0])["due"] for entry in entries]
     return sorted(round(due - time.time(), -1) if due else 0 for due in times)
 
