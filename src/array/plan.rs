@@ -70,7 +70,7 @@ impl Node {
 /// `(node, usize::MAX)` for all inputs of a shared node, and `(usize::MAX, level)` for a whole pass.
 type Reader = (usize, usize);
 
-pub(super) struct Plan {
+pub(super) struct ArrayPlan {
     /// The requested expressions, after rewriting.
     pub(super) roots: Vec<Expression>,
     /// The region of each expression that the roots need. `None` unless a function is called on parts of an array.
@@ -81,7 +81,7 @@ pub(super) struct Plan {
     pub(super) last_read: BTreeMap<*const ExpressionNode, usize>,
 }
 
-impl Plan {
+impl ArrayPlan {
     /// Plans how to compute `roots`. An intermediate result that could be recomputed is stored only if it fits in
     /// `room` bytes. With `evaluate`, a result computed from chunks may be cached block by block instead.
     pub(super) fn new(roots: &[Expression], room: usize, evaluate: Option<Evaluator>) -> Self {
@@ -141,7 +141,7 @@ fn analyze(roots: &[Expression], order: &[Expression]) -> (Vec<Node>, BTreeSet<u
         });
     }
     // `set_levels` runs twice. It runs here because `find_shared` uses the levels to tell passes apart.
-    // It runs again in `Plan::new`, because storing a shared node in memory adds a pass, which changes the levels.
+    // It runs again in `ArrayPlan::new`, because storing a shared node in memory adds a pass, which changes the levels.
     set_levels(&mut nodes);
     find_shared(&mut nodes, &root_numbers);
     (nodes, root_numbers)

@@ -26,7 +26,7 @@ use super::loops::with_loops;
 use super::memory::{Block, Buffer, ElementMemory, new_block, strides};
 use super::merge::Merger;
 use super::need::{clipped, read_of_input};
-use super::plan::{Plan, ends_a_pass};
+use super::plan::{ArrayPlan, ends_a_pass};
 use super::program::{ChunkedArray, ChunkedArrays, LeafSource, ProgramPiece, RowOperation, Step};
 use super::rewrite::deduplicated;
 use super::rows::{MANY_SCANS, fuse_rows};
@@ -83,7 +83,7 @@ pub fn explain(roots: &[Expression]) -> Result<String> {
 fn with_plan<T: Send>(
     roots: &[Expression],
     settings: SolveSettings<'_>,
-    body: impl FnOnce(&Plan, SolveSettings<'_>) -> Result<T> + Send,
+    body: impl FnOnce(&ArrayPlan, SolveSettings<'_>) -> Result<T> + Send,
 ) -> Result<T> {
     let roots = with_loops(roots);
     let depth = roots.iter().map(|root| root.depth).max().unwrap_or(0);
@@ -91,12 +91,12 @@ fn with_plan<T: Send>(
         // Limit optional intermediate results to `room` bytes, so that the required results still fit in memory.
         let room = (settings.limit.unwrap_or(usize::MAX) / 2).min(machine_memory() / 8);
         let roots = fuse_rows(split(&deduplicated(&roots), room, compute_block));
-        body(&Plan::new(&roots, room, Some(compute_block)), SolveSettings { watch, ..settings })
+        body(&ArrayPlan::new(&roots, room, Some(compute_block)), SolveSettings { watch, ..settings })
     })
 }
 
 struct Solver<'a> {
-    plan: &'a Plan,
+    plan: &'a ArrayPlan,
     runner: Runner<'a>,
     done: FinishedResults,
     reserved: BTreeMap<*const ExpressionNode, Reserved>,
@@ -118,7 +118,12 @@ struct Solver<'a> {
 }
 
 impl<'a> Solver<'a> {
-    fn new(plan: &'a Plan, settings: SolveSettings<'a>, mut schedule: Schedule, is_rehearsal: bool) -> Self {
+    fn new(
+        plan: &'a ArrayPlan,
+        settings: SolveSettings<'a>,
+        mut schedule: Schedule,
+        is_rehearsal: bool,
+    ) -> Self {
         let demands = mem::take(&mut schedule.demands);
         let cache = Arc::new(ChunkCache::new(demands, schedule.has_sources, ChunkedArray::make));
         let result = |root: &Expression| {

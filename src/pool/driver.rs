@@ -32,7 +32,7 @@ use std::thread::JoinHandle;
 
 use coterie_core::base::time::Instant;
 pub use direct::DirectWait;
-use jobs::JobState;
+use jobs::PoolJobState;
 pub use statistics::PoolStatistics;
 pub use waiting::SIGNAL_CHECK_INTERVAL;
 
@@ -165,7 +165,7 @@ struct LockedPool {
     arena: Option<Arc<Arena>>,
     /// Whether the pool has taken ownership of any of a worker's arena extents since `pump` last finished.
     has_adopted: bool,
-    jobs: BTreeMap<JobId, JobState>,
+    jobs: BTreeMap<JobId, PoolJobState>,
     load: EncodedLoad,
     /// The jobs that have submitted work waiting for room in the pool.
     backlogged: BTreeSet<JobId>,

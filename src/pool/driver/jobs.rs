@@ -9,7 +9,7 @@ use crate::scheduler::JobId;
 use crate::store::{ItemOffer, PendingItems, PendingResults, ResultOrder, ResultRun, single};
 
 #[derive(Default)]
-pub(super) struct JobState {
+pub(super) struct PoolJobState {
     pub(super) results: PendingResults,
     /// Whether no more items will come.
     sealed: bool,
@@ -24,7 +24,7 @@ pub(super) struct JobState {
     backlog: Backlog,
 }
 
-impl JobState {
+impl PoolJobState {
     fn fetch(&mut self, call: Option<u64>) -> Vec<ResultRun> {
         self.is_notified = self.is_notified.map(|_| false);
         self.results.fetch(call)
@@ -53,7 +53,7 @@ impl Pool {
         core.rings.items.insert(job, PendingItems::default());
         let results = PendingResults::new(order);
         let is_notified = is_observed.then_some(false);
-        core.jobs.insert(job, JobState { results, is_notified, ..JobState::default() });
+        core.jobs.insert(job, PoolJobState { results, is_notified, ..PoolJobState::default() });
         Some(job)
     }
 
@@ -363,7 +363,7 @@ impl LockedPool {
 
     /// Returns whether no work is left, or the pool has failed.
     pub(super) fn is_idle(&self) -> bool {
-        let is_done = |(&job, state): (_, &JobState)| {
+        let is_done = |(&job, state): (_, &PoolJobState)| {
             // A job of single calls is never `sealed`. Treat it as complete, since a closing pool accepts no new calls.
             let is_complete = state.sealed || state.results.is_single();
             is_complete && !state.backlog.is_waiting() && self.scheduler.unfinished(job) == 0

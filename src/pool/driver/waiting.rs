@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use coterie_core::base::time::Instant;
 
-use super::{JobState, LockedPool, Pool, PoolState, WaitEnd};
+use super::{LockedPool, Pool, PoolJobState, PoolState, WaitEnd};
 use crate::channel::Spinner;
 use crate::scheduler::JobId;
 use crate::system::{self, Sleeper, WaitResult};
@@ -54,7 +54,7 @@ impl Pool {
         check: fn() -> Result<(), E>,
     ) -> Result<WaitEnd, E> {
         let has_batch = |core: &LockedPool| {
-            let is_due = |state: &JobState| state.results.has(None) && self.bell_count() != bell;
+            let is_due = |state: &PoolJobState| state.results.has(None) && self.bell_count() != bell;
             let is_drained = has_items && core.scheduler.unfinished(job) == 0;
             is_drained || core.is_over(job) || core.jobs.get(&job).is_some_and(is_due)
         };

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::endings::Success;
 use super::job::{Home, Job};
 use super::lookups::Found;
-use super::lookups::Reading::{Binding, Loose};
+use super::lookups::ReadMode::{Binding, Loose};
 use super::remains::{self, Outcome, reasons};
 use super::{JobState, JobStatus, NoticeKind, QueueMachine, Step};
 use crate::store::scheduler::keys::{self, LOOP_DEPTH, NEEDED, Note, OUTCOMES, Returned, STOPS};
@@ -16,7 +16,7 @@ use crate::store::scheduler::keys::{self, LOOP_DEPTH, NEEDED, Note, OUTCOMES, Re
 const LOOP_LENGTH_MAX: usize = 128;
 
 /// What becomes of a job that no consumer holds.
-pub(super) enum Verdict {
+pub(super) enum JobVerdict {
     /// It may run, with these states of its arguments.
     Run(Vec<JobState>),
     /// It waits for jobs that the index knows of.
@@ -57,7 +57,7 @@ impl QueueMachine<'_> {
             } else if let Some(name) = self.batch.index.first_chore(&stuck).filter(|_| may_put) {
                 self.begin_step(0)?;
                 let job = self.batch.live_job(&name, Binding).map(|job| (self.examine(&job), job));
-                match job.filter(|(verdict, _)| !matches!(verdict, Verdict::Run(_) | Verdict::Wait)) {
+                match job.filter(|(verdict, _)| !matches!(verdict, JobVerdict::Run(_) | JobVerdict::Wait)) {
                     Some((verdict, job)) => self.obey(job, verdict)?,
                     None => _ = stuck.insert(name),
                 }
@@ -83,16 +83,16 @@ impl QueueMachine<'_> {
 
     // Verdicts
 
-    pub(super) fn examine(&self, job: &Job) -> Verdict {
+    pub(super) fn examine(&self, job: &Job) -> JobVerdict {
         if job.task.is_empty() {
-            return Verdict::Run(Vec::new());
+            return JobVerdict::Run(Vec::new());
         }
         let mark = self.batch.note(&job.name, Note::Canceled, Loose);
         if mark.is_some() || job.rules.is_canceled {
-            return Verdict::Cancel { stops: mark.is_none_or(|mark| mark == STOPS) };
+            return JobVerdict::Cancel { stops: mark.is_none_or(|mark| mark == STOPS) };
         }
         if job.expiry().is_some_and(|expiry| expiry <= self.now) {
-            return Verdict::Expire;
+            return JobVerdict::Expire;
         }
         let mut arguments = Vec::with_capacity(job.rules.needs.len());
         // The verdict that weighs most, and the argument that leads to it.
@@ -111,8 +111,10 @@ impl QueueMachine<'_> {
             arguments.push(state);
         }
         match worst {
-            (0, _) if job.rules.returned.is_some() => arguments.pop().map_or(Verdict::Wait, Verdict::Finish),
-            (0, _) => Verdict::Run(arguments),
+            (0, _) if job.rules.returned.is_some() => {
+                arguments.pop().map_or(JobVerdict::Wait, JobVerdict::Finish)
+            }
+            (0, _) => JobVerdict::Run(arguments),
             (_, name) => self.verdict_after(job, name),
         }
     }
@@ -136,27 +138,27 @@ impl QueueMachine<'_> {
     }
 
     /// Returns what becomes of a job because of one that it needs, and that has no result.
-    fn verdict_after(&self, job: &Job, name: &str) -> Verdict {
+    fn verdict_after(&self, job: &Job, name: &str) -> JobVerdict {
         let found = self.batch.find(name.as_bytes(), Binding);
         let state = self.state_for_dependents(&found);
         match (state.status, found) {
-            (JobStatus::Canceled, _) => Verdict::CancelAfter(state.id),
-            (JobStatus::Waiting, _) if !job.rules.needs.contains(&state.id) => Verdict::WaitFor(state.id),
+            (JobStatus::Canceled, _) => JobVerdict::CancelAfter(state.id),
+            (JobStatus::Waiting, _) if !job.rules.needs.contains(&state.id) => JobVerdict::WaitFor(state.id),
             (JobStatus::Waiting, Found::Stored(returned))
                 if job.rules.returned == Some(Returned::Unchecked) =>
             {
-                Verdict::Follow(returned)
+                JobVerdict::Follow(returned)
             }
-            (JobStatus::Waiting, _) => Verdict::Wait,
-            (_, Found::Stored(cause)) => Verdict::Fail(remains::reason_after(&state, &cause.task)),
-            (_, Found::Gone(_)) => Verdict::Fail(remains::reason_after(&state, "")),
+            (JobStatus::Waiting, _) => JobVerdict::Wait,
+            (_, Found::Stored(cause)) => JobVerdict::Fail(remains::reason_after(&state, &cause.task)),
+            (_, Found::Gone(_)) => JobVerdict::Fail(remains::reason_after(&state, "")),
         }
     }
 
-    pub(super) fn obey(&mut self, mut job: Job, verdict: Verdict) -> Step {
+    pub(super) fn obey(&mut self, mut job: Job, verdict: JobVerdict) -> Step {
         match verdict {
-            Verdict::Run(_) | Verdict::Wait => {}
-            Verdict::WaitFor(other) => {
+            JobVerdict::Run(_) | JobVerdict::Wait => {}
+            JobVerdict::WaitFor(other) => {
                 self.begin_step(job.call.len())?;
                 if job.rules.returned.is_some() {
                     job.rules.returned = Some(Returned::Unchecked);
@@ -168,17 +170,17 @@ impl QueueMachine<'_> {
                 job.rules.needs.push(other);
                 self.rewrite(&mut job);
             }
-            Verdict::Follow(returned) => self.follow(job, &returned)?,
-            Verdict::Finish(state) => {
+            JobVerdict::Follow(returned) => self.follow(job, &returned)?,
+            JobVerdict::Finish(state) => {
                 self.finish(&job, &Success { state, started: job.rules.started, history: b"" })?;
             }
-            Verdict::Fail(reason) => self.fail_unrun(&job, NoticeKind::Failed, reason)?,
-            Verdict::CancelAfter(cause) => {
+            JobVerdict::Fail(reason) => self.fail_unrun(&job, NoticeKind::Failed, reason)?,
+            JobVerdict::CancelAfter(cause) => {
                 self.cancel(&job, false)?;
                 self.notify(NoticeKind::Canceled, &job, cause);
             }
-            Verdict::Cancel { stops } => self.cancel(&job, stops)?,
-            Verdict::Expire => {
+            JobVerdict::Cancel { stops } => self.cancel(&job, stops)?,
+            JobVerdict::Expire => {
                 self.cancel(&job, false)?;
                 self.notify(NoticeKind::Expired, &job, String::new());
             }

@@ -6,9 +6,9 @@ use bytes::Bytes;
 
 use super::job::{Home, Job};
 use super::lookups::Found;
-use super::lookups::Reading::{Binding, Loose};
+use super::lookups::ReadMode::{Binding, Loose};
 use super::remains::{self, Outcome, Record, cut, reasons};
-use super::room::Purpose;
+use super::room::WritePurpose;
 use super::{EndResult, JobState, JobStatus, NoticeKind, OverBudget, QueueMachine, Step, Timestamp};
 use crate::store::scheduler::keys::{
     self, CANCELED, CANCELLATIONS, DROPS, HANDLER_DUE, HISTORIES, Note, OUTCOMES, RECORDS, RESULTS, STOPS,
@@ -33,7 +33,7 @@ pub(super) struct Success<'a> {
 }
 
 /// Why a job has failed for good.
-pub(super) struct Failure<'a> {
+pub(super) struct FinalFailure<'a> {
     pub(super) reason: &'a str,
     /// What to keep of the last try, and what to keep if the store has little room.
     pub(super) last_try: [Bytes; 2],
@@ -73,7 +73,7 @@ impl QueueMachine<'_> {
         name: &[u8],
         value: Bytes,
         ttl: Duration,
-        purpose: Purpose,
+        purpose: WritePurpose,
     ) -> bool {
         let bytes = prefix.len() + name.len() + value.len();
         let is_kept = self.has_room(purpose, bytes) && self.batch.fits(bytes);
@@ -115,7 +115,7 @@ impl QueueMachine<'_> {
         let growth = result.len().saturating_sub(job.call.len()) as u64;
         !self.batch.is_needed(&job.name)
             || (growth == 0 && !self.batch.bounds.refuses_puts)
-            || self.has_room_for(Purpose::Needed, growth)
+            || self.has_room_for(WritePurpose::Needed, growth)
     }
 
     /// Removes a job that has succeeded, and stores what remains of it.
@@ -154,17 +154,17 @@ impl QueueMachine<'_> {
         if let Some(outcome) = outcome {
             self.batch.put(&[OUTCOMES, name].concat(), outcome);
         }
-        let is_dropped =
-            state.result.is_empty() || !self.keep(RESULTS, name, state.result.clone(), ttl, Purpose::Result);
+        let is_dropped = state.result.is_empty()
+            || !self.keep(RESULTS, name, state.result.clone(), ttl, WritePurpose::Result);
         if is_dropped {
             let reason = if state.result.is_empty() { &state.reason } else { reasons::FULL };
-            self.keep(DROPS, name, Bytes::copy_from_slice(reason.as_bytes()), ttl, Purpose::Result);
+            self.keep(DROPS, name, Bytes::copy_from_slice(reason.as_bytes()), ttl, WritePurpose::Result);
         }
         if let Some(history) = history {
-            self.keep(HISTORIES, name, history, ttl, Purpose::Result);
+            self.keep(HISTORIES, name, history, ttl, WritePurpose::Result);
         }
         if let Some(record) = record {
-            self.keep(RECORDS, name, record, ttl, Purpose::Optional);
+            self.keep(RECORDS, name, record, ttl, WritePurpose::Optional);
         }
         Ok(if is_dropped && !state.result.is_empty() { EndResult::Dropped } else { EndResult::Stored })
     }
@@ -180,8 +180,8 @@ impl QueueMachine<'_> {
     // Failure
 
     /// Moves a job to the failures, and adds its handler.
-    pub(super) fn fail(&mut self, mut job: Job, failure: Failure<'_>) -> Step {
-        let Failure { reason, last_try: [full, brief], has_handler } = failure;
+    pub(super) fn fail(&mut self, mut job: Job, failure: FinalFailure<'_>) -> Step {
+        let FinalFailure { reason, last_try: [full, brief], has_handler } = failure;
         self.begin_step(job.call.len() + full.len() + 8 * REASON_MAX)?;
         if self.batch.bounds.refuses_puts {
             self.give_back(job, Some(NEVER));
@@ -190,17 +190,17 @@ impl QueueMachine<'_> {
         let trace = [TRACES, &job.name].concat();
         let other_bytes = job.call.len() + reason.len();
         let (last_try, stores_try) =
-            if !full.is_empty() && self.has_room(Purpose::Optional, trace.len() + full.len()) {
+            if !full.is_empty() && self.has_room(WritePurpose::Optional, trace.len() + full.len()) {
                 let stores_try = self.write_ahead(&trace, &full, None, other_bytes)?;
                 (full, stores_try)
             } else {
-                let has_room = self.has_room(Purpose::Result, trace.len() + brief.len());
+                let has_room = self.has_room(WritePurpose::Result, trace.len() + brief.len());
                 let stores_try = !brief.is_empty() && has_room && self.batch.fits(other_bytes + brief.len());
                 (brief, stores_try)
             };
         let salt = job.revision;
         self.remove(&job);
-        let is_short = !self.has_room_for(Purpose::Result, reason.len() as u64)
+        let is_short = !self.has_room_for(WritePurpose::Result, reason.len() as u64)
             || !self.batch.fits(job.call.len() + 6 * reason.len());
         cut(reason, if is_short { SHORT_REASON_MAX } else { 2 * REASON_MAX }).clone_into(&mut job.reason);
         job.home = Home::Failed;
@@ -227,7 +227,7 @@ impl QueueMachine<'_> {
         let last_try = remains::last_try(job.timing.started().or(job.rules.started), self.now);
         self.fail(
             job.clone(),
-            Failure { reason: &reason, last_try: [Bytes::new(), last_try], has_handler: None },
+            FinalFailure { reason: &reason, last_try: [Bytes::new(), last_try], has_handler: None },
         )?;
         self.notify(kind, job, reason);
         Ok(())
@@ -240,7 +240,7 @@ impl QueueMachine<'_> {
     }
 
     pub(super) fn has_room_for_handler(&self, handler: &Job) -> bool {
-        self.has_room_for(Purpose::Needed, 2 * self.batch.weight(100) + handler.call.len() as u64)
+        self.has_room_for(WritePurpose::Needed, 2 * self.batch.weight(100) + handler.call.len() as u64)
     }
 
     /// Returns the job of a handler that is pending.
@@ -270,8 +270,8 @@ impl QueueMachine<'_> {
         }
         self.release_key(job);
         let ttl = self.retention.result_ttl;
-        self.keep(CANCELLATIONS, &job.name, Bytes::new(), ttl, Purpose::Result);
-        self.keep(RECORDS, &job.name, record, ttl, Purpose::Optional);
+        self.keep(CANCELLATIONS, &job.name, Bytes::new(), ttl, WritePurpose::Result);
+        self.keep(RECORDS, &job.name, record, ttl, WritePurpose::Optional);
         if let Some(returned) = job.rules.needs.first().filter(|_| job.rules.returned.is_some()) {
             self.cancel_returned(returned.as_bytes(), stops);
         }

@@ -6,9 +6,9 @@ use bytes::Bytes;
 
 use super::job::{Home, Job, Timing, group_of};
 use super::lookups::Found;
-use super::lookups::Reading::{Binding, Loose};
+use super::lookups::ReadMode::{Binding, Loose};
 use super::remains::{self, Outcome};
-use super::room::Purpose;
+use super::room::WritePurpose;
 use super::{Enqueue, JobStatus, NewJob, OverBudget, Parent, QueueMachine, QueueRefusal, Step, Timestamp};
 use crate::store::scheduler::keys::{self, NEEDED, Note, OUTCOMES, UNIQUE};
 use crate::store::work::TICKETS;
@@ -132,10 +132,10 @@ impl QueueMachine<'_> {
         self.batch.put(&job.path(), job.encode());
     }
 
-    fn purpose_of(&self, parent: Option<&Parent>) -> Purpose {
-        parent.map_or(Purpose::Optional, |parent| {
+    fn purpose_of(&self, parent: Option<&Parent>) -> WritePurpose {
+        parent.map_or(WritePurpose::Optional, |parent| {
             let is_senior = self.batch.index.first_parent().is_none_or(|first| first == parent.id.as_bytes());
-            Purpose::Child { depth: parent.depth, is_senior }
+            WritePurpose::Child { depth: parent.depth, is_senior }
         })
     }
 
@@ -251,7 +251,7 @@ impl QueueMachine<'_> {
         let hold = keys::child(b"", &job.name);
         let is_continued = self.reply.handled == 0 && enqueue.pinned > 0 && self.batch.get(&hold).is_some();
         let first = if is_continued { needs.len().min(enqueue.pinned as usize) } else { 0 };
-        let purpose = enqueue.parent.as_ref().map_or(Purpose::Result, |_| Purpose::Needed);
+        let purpose = enqueue.parent.as_ref().map_or(WritePurpose::Result, |_| WritePurpose::Needed);
         let hold_bytes = if is_continued { 0 } else { 40 * needs.len() };
         let mut pinned = first;
         let mut result = Ok(Ok(()));
@@ -301,7 +301,7 @@ impl QueueMachine<'_> {
     fn keep_argument(
         &mut self,
         name: &[u8],
-        purpose: Purpose,
+        purpose: WritePurpose,
         spare_bytes: usize,
     ) -> Step<Result<(JobStatus, Option<String>), QueueRefusal>> {
         self.begin_step(spare_bytes)?;
@@ -374,7 +374,7 @@ impl QueueMachine<'_> {
             name,
             Bytes::copy_from_slice(other),
             self.retention.result_ttl,
-            Purpose::Result,
+            WritePurpose::Result,
         );
         if self.batch.is_needed(name)
             && (self.batch.index.is_named(name) || !self.batch.keys.has_index(false))

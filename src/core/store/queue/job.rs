@@ -30,7 +30,7 @@ pub(super) struct Job {
     /// Empty for a plain item.
     pub(super) task: String,
     pub(super) line: Option<String>,
-    pub(super) rules: Rules,
+    pub(super) rules: JobRules,
     /// Whether it has ever been taken.
     pub(super) has_started: bool,
     /// The encoded call, with the line and the rules that it was read with.
@@ -59,7 +59,7 @@ pub(super) enum Timing {
 /// What a job waits for besides its time, and what its end depends on. The comments give the stored names.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent members of a JSON object")]
-pub(super) struct Rules {
+pub(super) struct JobRules {
     /// `"needs"`: the jobs among its arguments, or the one that it has returned.
     pub(super) needs: Vec<String>,
     /// `"allow_failures"`
@@ -114,7 +114,7 @@ impl Job {
     /// Returns a job that is not stored yet. The value of a plain item is never changed, whatever it looks like.
     pub(super) fn new(name: Bytes, call: Bytes, is_plain: bool) -> Self {
         let head = JobHead::of_call(&call);
-        let rules = head.rules.as_ref().filter(|_| !is_plain).map_or_default(Rules::of);
+        let rules = head.rules.as_ref().filter(|_| !is_plain).map_or_default(JobRules::of);
         let line = head.line.filter(|_| !is_plain);
         Self {
             name,
@@ -190,7 +190,7 @@ impl Job {
 
     /// Returns the prefix under which it belongs while it is in the queue.
     pub(super) fn live_home(&self) -> Home {
-        if self.line.is_none() && self.rules == Rules::default() { Home::Ordinary } else { Home::Ruled }
+        if self.line.is_none() && self.rules == JobRules::default() { Home::Ordinary } else { Home::Ruled }
     }
 
     /// Writes its present line and rules into its call.
@@ -227,7 +227,7 @@ impl Job {
 
 const KEYWORDS: &[u8] = br#", "kwargs": {"#;
 
-impl Rules {
+impl JobRules {
     fn of(rules: &Value) -> Self {
         let time = |name: &str| rules[name].as_f64().map(Timestamp::of_seconds);
         let needs = rules["needs"].as_array().into_iter().flatten();

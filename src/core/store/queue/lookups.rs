@@ -23,7 +23,7 @@ pub(super) enum Found {
 
 /// Whether the writes of a command depend on a read.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Reading {
+pub(super) enum ReadMode {
     Binding,
     Loose,
 }
@@ -51,9 +51,9 @@ impl Found {
 
 impl Batch<'_> {
     /// Returns a job that is in the queue.
-    pub(super) fn live_job(&self, name: &[u8], reading: Reading) -> Option<Job> {
-        let job = Home::LIVE.into_iter().find_map(|home| self.job_in(home, name, Reading::Loose));
-        if reading == Reading::Binding {
+    pub(super) fn live_job(&self, name: &[u8], reading: ReadMode) -> Option<Job> {
+        let job = Home::LIVE.into_iter().find_map(|home| self.job_in(home, name, ReadMode::Loose));
+        if reading == ReadMode::Binding {
             // A job is never under both prefixes.
             for home in Home::LIVE.into_iter().filter(|home| job.as_ref().is_none_or(|job| job.home == *home))
             {
@@ -64,16 +64,16 @@ impl Batch<'_> {
     }
 
     /// Returns a job that is in the queue, or has failed.
-    pub(super) fn stored_job(&self, name: &[u8], reading: Reading) -> Option<Job> {
+    pub(super) fn stored_job(&self, name: &[u8], reading: ReadMode) -> Option<Job> {
         self.live_job(name, reading).or_else(|| self.job_in(Home::Failed, name, reading))
     }
 
-    pub(super) fn job_in(&self, home: Home, name: &[u8], reading: Reading) -> Option<Job> {
+    pub(super) fn job_in(&self, home: Home, name: &[u8], reading: ReadMode) -> Option<Job> {
         Job::parse(home, name, &self.read(home.prefix(), name, reading)?)
     }
 
     /// Returns what an id refers to. If another job stands for it, that one is returned.
-    pub(super) fn find(&self, name: &[u8], reading: Reading) -> Found {
+    pub(super) fn find(&self, name: &[u8], reading: ReadMode) -> Found {
         let mut name = Bytes::copy_from_slice(name);
         for _ in 0..MOVES_MAX {
             if let Some(job) = self.stored_job(&name, reading) {
@@ -88,10 +88,10 @@ impl Batch<'_> {
     }
 
     /// Returns what is left of a job that is neither in the queue nor among the failures.
-    fn outcome_of(&self, name: &[u8], reading: Reading) -> Outcome {
+    fn outcome_of(&self, name: &[u8], reading: ReadMode) -> Outcome {
         let state = JobState { id: String::from_utf8_lossy(name).into(), ..JobState::default() };
         // The other keys never change, and they expire anyway.
-        let peek = |prefix| self.read(prefix, name, Reading::Loose).map(|key| key.value);
+        let peek = |prefix| self.read(prefix, name, ReadMode::Loose).map(|key| key.value);
         Outcome::Ended(if let Some(outcome) = self.read(OUTCOMES, name, reading) {
             return Outcome::parse(state.id, &outcome.value);
         } else if let Some(result) = peek(RESULTS) {
@@ -110,26 +110,26 @@ impl Batch<'_> {
     /// Returns whether a living consumer holds a job. A consumer that has died never comes back under its id.
     pub(super) fn is_running(&self, job: &Job) -> bool {
         !job.consumer.is_empty()
-            && self.read(CONSUMER_PREFIX, job.consumer.as_bytes(), Reading::Loose).is_some()
+            && self.read(CONSUMER_PREFIX, job.consumer.as_bytes(), ReadMode::Loose).is_some()
     }
 
     /// Returns whether other jobs may need a job's outcome. Whoever comes to need it writes this key again.
     pub(super) fn is_needed(&self, name: &[u8]) -> bool {
-        self.read(NEEDED, name, Reading::Binding).is_some()
+        self.read(NEEDED, name, ReadMode::Binding).is_some()
     }
 
     /// Returns whether a job is to end as canceled.
-    pub(super) fn is_canceled(&self, job: &Job, reading: Reading) -> bool {
+    pub(super) fn is_canceled(&self, job: &Job, reading: ReadMode) -> bool {
         job.rules.is_canceled || self.note(&job.name, Note::Canceled, reading).is_some()
     }
 
-    pub(super) fn note(&self, name: &[u8], note: Note, reading: Reading) -> Option<Bytes> {
+    pub(super) fn note(&self, name: &[u8], note: Note, reading: ReadMode) -> Option<Bytes> {
         self.read(&keys::note(name, note), b"", reading).map(|key| key.value)
     }
 
-    pub(super) fn read(&self, prefix: &[u8], name: &[u8], reading: Reading) -> Option<StoredKey> {
+    pub(super) fn read(&self, prefix: &[u8], name: &[u8], reading: ReadMode) -> Option<StoredKey> {
         let mut path = smallvec::SmallVec::<u8, 96>::from(prefix);
         path.extend(name);
-        if reading == Reading::Binding { self.get(&path) } else { self.peek(&path) }
+        if reading == ReadMode::Binding { self.get(&path) } else { self.peek(&path) }
     }
 }

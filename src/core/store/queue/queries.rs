@@ -8,7 +8,7 @@ use percent_encoding::percent_decode;
 use super::batch::{Batch, Bounds, QueueKeys, Scan};
 use super::job::{Home, Job};
 use super::lookups::Found;
-use super::lookups::Reading::Loose;
+use super::lookups::ReadMode::Loose;
 use super::remains::{self, Record};
 use super::{EarlierChild, JobDetails, JobState, JobStatus, Leftover, QueueAnswer, QueueQuery, QueueSize};
 use crate::store::WorkScheduler;

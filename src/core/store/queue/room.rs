@@ -26,7 +26,7 @@ pub struct Room {
 
 /// Why some bytes are to be written.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Purpose {
+pub(super) enum WritePurpose {
     /// For a new job from outside, or for something that a job can do without.
     Optional,
     /// To tell how a job has ended.
@@ -39,24 +39,24 @@ pub(super) enum Purpose {
 
 impl QueueMachine<'_> {
     /// Returns whether the store has room for a key of this many bytes.
-    pub(super) fn has_room(&self, purpose: Purpose, path_and_value: usize) -> bool {
+    pub(super) fn has_room(&self, purpose: WritePurpose, path_and_value: usize) -> bool {
         self.has_room_for(purpose, self.batch.weight(path_and_value))
     }
 
     /// Returns whether the store may grow by this many bytes.
-    pub(super) fn has_room_for(&self, purpose: Purpose, bytes: u64) -> bool {
+    pub(super) fn has_room_for(&self, purpose: WritePurpose, bytes: u64) -> bool {
         if self.batch.bounds.refuses_puts {
             return false;
         }
         let Some(room) = self.batch.room() else { return true };
         let last = room.quota / LAST_PART;
         let halvings = match purpose {
-            Purpose::Optional => 0,
-            Purpose::Result => 1,
-            Purpose::Child { depth, is_senior } => {
+            WritePurpose::Optional => 0,
+            WritePurpose::Result => 1,
+            WritePurpose::Child { depth, is_senior } => {
                 depth.saturating_mul(3).saturating_add(1 + 2 * u32::from(is_senior))
             }
-            Purpose::Needed => u64::BITS,
+            WritePurpose::Needed => u64::BITS,
         };
         let untouched = self.reserve(room).saturating_sub(last).unbounded_shr(halvings);
         let available = u64::try_from(room.free).unwrap_or(0).saturating_sub(last);

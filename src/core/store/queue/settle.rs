@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::endings::{Failure, REASON_MAX, Success};
-use super::job::{Home, Job, Rules, Timing};
+use super::endings::{FinalFailure, REASON_MAX, Success};
+use super::job::{Home, Job, JobRules, Timing};
 use super::lookups::Found;
-use super::lookups::Reading::{Binding, Loose};
+use super::lookups::ReadMode::{Binding, Loose};
 use super::remains::{self, Outcome, cut, reasons};
-use super::room::Purpose;
+use super::room::WritePurpose;
 use super::{EndResult, JobState, JobStatus, NoticeKind, QueueMachine, Step, Timestamp, TryEnd, TryOutcome};
 use crate::store::scheduler::keys::{self, HISTORIES, NEEDED, Note, Returned};
 use crate::store::work::TICKETS;
@@ -112,13 +112,13 @@ impl QueueMachine<'_> {
             self.batch.put(&[TICKETS, &job.name].concat(), remains::ticket(self.now));
             job.home = Home::Ruled;
         }
-        job.rules = Rules {
+        job.rules = JobRules {
             needs: vec![returned.to_owned()],
             returned: Some(Returned::Unchecked),
             started: end.started,
             has_handler: end.has_handler.or_else(|| self.has_handler(&job.task)) == Some(true),
             unique_until: job.rules.unique_until,
-            ..Rules::default()
+            ..JobRules::default()
         };
         (job.line, job.timing) = (None, Timing::Due);
         job.consumer.clear();
@@ -139,7 +139,7 @@ impl QueueMachine<'_> {
         let (name, reason) = (job.name.clone(), cut(reason, REASON_MAX));
         if *is_final || u64::from(end.number) >= end.tries {
             let last_try = [last_try.clone(), brief_try.clone()];
-            self.fail(job, Failure { reason, last_try, has_handler: end.has_handler })?;
+            self.fail(job, FinalFailure { reason, last_try, has_handler: end.has_handler })?;
         } else {
             let is_job = !job.task.is_empty();
             self.give_back(job, *due);
@@ -149,7 +149,7 @@ impl QueueMachine<'_> {
         }
         if !end.history.is_empty() {
             let history = remains::history(&end.history, None);
-            self.keep(HISTORIES, &name, history, self.retention.result_ttl, Purpose::Optional);
+            self.keep(HISTORIES, &name, history, self.retention.result_ttl, WritePurpose::Optional);
         }
         Ok(EndResult::Stored)
     }
@@ -178,7 +178,7 @@ impl QueueMachine<'_> {
         }
         let (path, reason) = ([TICKETS, &job.name].concat(), cut(reason, REASON_MAX));
         if let Some(due) =
-            due.filter(|_| !reason.is_empty() && self.has_room_for(Purpose::Result, reason.len() as u64))
+            due.filter(|_| !reason.is_empty() && self.has_room_for(WritePurpose::Result, reason.len() as u64))
         {
             let ticket = self.batch.peek(&path).unwrap_or_default();
             self.batch.put(&path, remains::refused_ticket(&ticket.value, due, reason));
@@ -264,7 +264,7 @@ impl QueueMachine<'_> {
                 name,
                 remains::history(tries, None),
                 self.retention.result_ttl,
-                Purpose::Result,
+                WritePurpose::Result,
             );
         }
         Ok(())
@@ -274,7 +274,7 @@ impl QueueMachine<'_> {
     pub(super) fn note_if_room(&mut self, name: &[u8], note: Note, value: Bytes) -> bool {
         let path = keys::note(name, note);
         let bytes = path.len() + value.len();
-        let has_room = self.has_room(Purpose::Result, bytes) && self.batch.fits(bytes);
+        let has_room = self.has_room(WritePurpose::Result, bytes) && self.batch.fits(bytes);
         if has_room {
             self.batch.put(&path, value);
         }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::job::{Home, Job, Timing};
 use super::lookups::Found;
-use super::lookups::Reading::{Binding, Loose};
+use super::lookups::ReadMode::{Binding, Loose};
 use super::{JobStatus, NoticeKind, QueueMachine, Step, remains};
 use crate::store::Revision;
 use crate::store::scheduler::keys::{self, HANDLER_DUE, Note, PROFILES, Returned};

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::cascades::Verdict;
+use super::cascades::JobVerdict;
 use super::endings::Success;
 use super::job::{Home, Job, Timing};
-use super::lookups::Reading::{Binding, Loose};
+use super::lookups::ReadMode::{Binding, Loose};
 use super::remains::reasons;
 use super::{JobState, JobStatus, NoticeKind, Offer, QueueMachine, Step, Take, TakenJob, Timestamp};
 use crate::store::scheduler::keys::{self, CONSUMER_PREFIX, Note, RESULTS};
@@ -151,7 +151,7 @@ impl QueueMachine<'_> {
             return self.fail_unrun(&job, kind, reason.into()).map(|()| None);
         };
         let arguments = match self.examine(&job) {
-            Verdict::Run(arguments) => arguments,
+            JobVerdict::Run(arguments) => arguments,
             verdict => return self.obey(job, verdict).map(|()| None),
         };
         if self.batch.bounds.refuses_puts && !self.claim_ticket(&job, take) {
