@@ -17,6 +17,7 @@ mod locks;
 #[cfg(any(target_os = "linux", target_os = "macos"))]
 mod pool;
 mod power;
+mod queue_machine;
 mod quorum;
 mod raft;
 #[expect(unreachable_pub, reason = "examples/worlds.rs has it, too")]

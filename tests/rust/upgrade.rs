@@ -27,7 +27,7 @@ const SETTINGS: WalSettings = WalSettings { segment_bytes: 512, version: VERSION
 /// The oldest version that can still be read.
 const FIRST: u16 = 1;
 /// The version that a wheel writes.
-const NEWEST: u16 = 11;
+const NEWEST: u16 = 12;
 
 type Pinned = BTreeMap<String, String>;
 

@@ -1,0 +1,3 @@
+//! The state machine of a job's life.
+
+mod format;
