@@ -75,6 +75,8 @@ pub enum StoreMutant {
     WaitingWriterIsOvertaken,
     /// A semaphore grants more permits than it has.
     PermitsWithoutEnd,
+    /// A bug in the commands of queues. Those have their own tests, so [`Self::ALL`] lacks them.
+    OfQueue(super::QueueMutant),
 }
 
 #[cfg(feature = "mutants")]

@@ -120,6 +120,8 @@ pub use messages::{
     RangeQuery, ReadAt, Sort, SortDirection, StoreAnswer, StoreCommand, StoreOperation, StoreQuery,
     StoreRefusal, StoreStatus, WatchQuery, WatchToken, WorkOffer, lock_key,
 };
+#[cfg(feature = "mutants")]
+pub use queue::QueueMutant;
 pub use queue::{
     Circumstances, EarlierChild, EndResult, Enqueue, Fetched, JobDetails, JobState, JobStatus, Leftover,
     Mark, Missing, NewJob, Notice, NoticeKind, Offer, Parent, Plan, QueueAction, QueueAnswer, QueueCommand,

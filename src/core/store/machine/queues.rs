@@ -108,6 +108,11 @@ impl Store {
             is_optimistic: false,
             refuses_puts: false,
             spread: 0,
+            #[cfg(feature = "mutants")]
+            mutant: match self.limits.mutant {
+                Some(crate::store::StoreMutant::OfQueue(mutant)) => Some(mutant),
+                _ => None,
+            },
         }
     }
 

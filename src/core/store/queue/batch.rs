@@ -101,6 +101,8 @@ pub(in crate::store) struct Bounds {
     pub(in crate::store) refuses_puts: bool,
     /// A random number if an earlier run has lost a race, and otherwise 0.
     pub(in crate::store) spread: u64,
+    #[cfg(feature = "mutants")]
+    pub(in crate::store) mutant: Option<super::QueueMutant>,
 }
 
 /// The new state of a key.

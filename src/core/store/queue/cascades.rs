@@ -194,7 +194,7 @@ impl QueueMachine<'_> {
     fn follow(&mut self, mut job: Job, returned: &Job) -> Step {
         self.begin_step(job.call.len())?;
         // Only a job that has dependents can close a cycle.
-        if self.batch.is_needed(&job.name) {
+        if self.batch.is_needed(&job.name) && !queue_mutant!(self, CycleIsNotChecked) {
             self.is_guarded = true;
             if self.batch.index.needs(&returned.name, &job.name) {
                 return self.fail_unrun(
@@ -230,7 +230,7 @@ impl QueueMachine<'_> {
     /// Returns whether a job may stand for the one that it has returned, which then loses its record and its handler.
     fn is_mergeable(&self, first: &Job, second: &Job) -> bool {
         if first.task == second.task {
-            return true;
+            return !queue_mutant!(self, LoopGrows);
         }
         // Its failure would reach an earlier job of the same task, and so the same handler.
         let earlier =

@@ -28,6 +28,9 @@ pub struct QueueCopy {
     unstored: BTreeMap<Bytes, StoredKey>,
     index: WorkScheduler,
     is_complete: bool,
+    /// The bug that a test has planted, if any.
+    #[cfg(feature = "mutants")]
+    pub mutant: Option<super::QueueMutant>,
 }
 
 /// What a client has read for one command or query.
@@ -127,7 +130,14 @@ struct Misses {
 impl Default for QueueCopy {
     fn default() -> Self {
         let index = WorkScheduler::with_cascades();
-        Self { keys: BTreeMap::new(), unstored: BTreeMap::new(), index, is_complete: false }
+        Self {
+            keys: BTreeMap::new(),
+            unstored: BTreeMap::new(),
+            index,
+            is_complete: false,
+            #[cfg(feature = "mutants")]
+            mutant: None,
+        }
     }
 }
 
@@ -197,7 +207,10 @@ impl QueueCopy {
         // A command that needs no index gets an empty one, so that a plain enqueue does not depend on a copy.
         let mut empty = WorkScheduler::with_cascades();
         let index = if self.is_complete { &mut self.index } else { &mut empty };
-        let (reply, changes) = super::run(command, &view, index, bounds_of(given));
+        let bounds = bounds_of(given);
+        #[cfg(feature = "mutants")]
+        let bounds = Bounds { mutant: self.mutant, ..bounds };
+        let (reply, changes) = super::run(command, &view, index, bounds);
         for path in changes.writes.keys().filter(|_| self.is_complete) {
             self.index.update(path, view.copied(path).map(StoredKey::for_index));
         }
@@ -393,5 +406,7 @@ const fn bounds_of(given: Circumstances) -> Bounds {
         is_optimistic: true,
         refuses_puts: given.is_full,
         spread: given.spread,
+        #[cfg(feature = "mutants")]
+        mutant: None,
     }
 }

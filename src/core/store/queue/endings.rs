@@ -63,7 +63,13 @@ impl QueueMachine<'_> {
     /// Deletes an item and its ticket, or a failure and its last try.
     pub(super) fn remove(&mut self, job: &Job) {
         self.batch.delete(&job.path());
-        self.batch.delete(&[if job.home == Home::Failed { TRACES } else { TICKETS }, &job.name].concat());
+        self.batch.delete(
+            &[
+                if job.home == Home::Failed && !queue_mutant!(self, TraceIsLeft) { TRACES } else { TICKETS },
+                &job.name,
+            ]
+            .concat(),
+        );
     }
 
     /// Stores a key of a job that expires, and returns whether there was room for it.
@@ -151,7 +157,7 @@ impl QueueMachine<'_> {
             success.history.is_empty().then(|| self.record_of(job, JobStatus::Done, success.started));
         self.remove(job);
         let [(_, outcome, ..), (_, history, ..)] = writes;
-        if let Some(outcome) = outcome {
+        if let Some(outcome) = outcome.filter(|_| !queue_mutant!(self, NeededResultExpires)) {
             self.batch.put(&[OUTCOMES, name].concat(), outcome);
         }
         let is_dropped = state.result.is_empty()
@@ -215,7 +221,9 @@ impl QueueMachine<'_> {
             .filter(|handler| self.has_room_for_handler(handler) && self.batch.fits(handler.call.len()));
         if let Some(handler) = handler {
             self.add_handler(&job, handler);
-        } else if has_handler != Some(false) && !job.task.is_empty() {
+        } else if has_handler.unwrap_or(!queue_mutant!(self, UnknownHandlerIsForgotten))
+            && !job.task.is_empty()
+        {
             let value = if has_handler.is_some() { HANDLER_DUE } else { b"" };
             self.batch.put(&keys::note(&job.name, Note::Handler), Bytes::from_static(value));
         }

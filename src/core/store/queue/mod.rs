@@ -21,6 +21,13 @@
 //! Where the absence of keys matters, one key stands for them: `needed/NAME` for the dependents of a job, and a guard
 //! for lines, concurrency and cycles.
 
+/// Returns whether a test has planted this bug in the machine. Always `false` without the feature `mutants`.
+macro_rules! queue_mutant {
+    ($machine:expr, $name:ident) => {
+        crate::base::protocol::planted!($machine.batch.bounds, crate::store::QueueMutant::$name)
+    };
+}
+
 mod batch;
 mod cascades;
 mod commands;
@@ -30,6 +37,8 @@ mod endings;
 mod enqueue;
 mod job;
 mod lookups;
+#[cfg(feature = "mutants")]
+mod mutants;
 mod queries;
 mod questions;
 mod remains;
@@ -47,6 +56,8 @@ pub use commands::{
 };
 pub use consumers::{consumer_keys, last_changes, watched_prefix};
 pub use copy::{Circumstances, Fetched, Missing, Plan, QueueCopy, Run, Unstorable};
+#[cfg(feature = "mutants")]
+pub use mutants::QueueMutant;
 pub(super) use queries::answer;
 pub use questions::{
     EarlierChild, JobDetails, JobState, JobStatus, Leftover, QueueAnswer, QueueQuery, QueueSize,
@@ -95,7 +106,7 @@ pub(super) fn run(
     let mut machine =
         QueueMachine { batch, now, retention, take, is_guarded: false, reply: QueueReply::default() };
     machine.reply.is_unfinished = machine.act(&command.action).is_err();
-    if machine.is_guarded && !bounds.refuses_puts {
+    if machine.is_guarded && !bounds.refuses_puts && !queue_mutant!(machine, GuardIsNotCompared) {
         machine.batch.depend_on(GUARD);
         machine.batch.put_expiring(GUARD, Bytes::new(), GUARD_TTL);
     }

@@ -48,7 +48,9 @@ impl QueueMachine<'_> {
         if self.batch.bounds.refuses_puts {
             return false;
         }
-        let Some(room) = self.batch.room() else { return true };
+        let Some(room) = self.batch.room().filter(|_| !queue_mutant!(self, NoRoomForLocks)) else {
+            return true;
+        };
         let last = room.quota / LAST_PART;
         let halvings = match purpose {
             WritePurpose::Optional => 0,

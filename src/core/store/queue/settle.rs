@@ -173,6 +173,7 @@ impl QueueMachine<'_> {
         let is_charged = self.take.is_none_or(|take| !take.ignores_rates);
         if let Some((rate, started)) = self.batch.index.rate_of(&job.task).zip(job.timing.started())
             && is_charged
+            && !queue_mutant!(self, TurnIsNotRefunded)
         {
             self.batch.changes.refunds.push((rate.clone(), self.now.since(started)));
         }
@@ -210,7 +211,7 @@ impl QueueMachine<'_> {
         {
             return Ok(EndResult::Lost);
         }
-        if is_limited && self.batch.is_running(&job) {
+        if is_limited && self.batch.is_running(&job) && !queue_mutant!(self, LateEndFreesTheLine) {
             // The running try keeps its line and its slot. However it ends, the job is done then.
             let Some(outcome) = state.as_ref().map(Outcome::of) else { return Ok(EndResult::Lost) };
             self.begin_step(outcome.len())?;

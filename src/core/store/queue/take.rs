@@ -191,7 +191,10 @@ impl QueueMachine<'_> {
     }
 
     fn obey_limits(&mut self, chosen: &ChosenItem) {
-        if self.batch.bounds.is_optimistic && !chosen.task.is_empty() {
+        if self.batch.bounds.is_optimistic
+            && !chosen.task.is_empty()
+            && !queue_mutant!(self, PauseIsNotCompared)
+        {
             self.batch.depend_on(&keys::pause(&chosen.task));
         }
         self.is_guarded |= chosen.line.is_some() || chosen.has_concurrency;
