@@ -233,11 +233,14 @@ impl QueueMachine<'_> {
     /// Fails a job although no try of it has ended.
     pub(super) fn fail_unrun(&mut self, job: &Job, kind: NoticeKind, reason: String) -> Step {
         let last_try = remains::last_try(job.timing.started().or(job.rules.started), self.now);
+        let earlier = self.reply.notices.len();
         self.fail(
             job.clone(),
             FinalFailure { reason: &reason, last_try: [Bytes::new(), last_try], has_handler: None },
         )?;
         self.notify(kind, job, reason);
+        // The failure comes before its handler.
+        self.reply.notices[earlier..].rotate_right(1);
         Ok(())
     }
 
