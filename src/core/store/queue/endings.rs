@@ -204,7 +204,7 @@ impl QueueMachine<'_> {
                 let stores_try = !brief.is_empty() && has_room && self.batch.fits(other_bytes + brief.len());
                 (brief, stores_try)
             };
-        let salt = job.revision;
+        let salt = self.salt_of(&job);
         self.remove(&job);
         let is_short = !self.has_room_for(WritePurpose::Result, reason.len() as u64)
             || !self.batch.fits(job.call.len() + 6 * reason.len());
@@ -257,7 +257,20 @@ impl QueueMachine<'_> {
     /// Returns the job of a handler that is pending.
     pub(super) fn pending_handler(&self, failure: &Job) -> Job {
         let last_try = self.batch.read(TRACES, &failure.name, Loose).unwrap_or_default();
-        remains::handler_of(failure, &last_try.value, failure.revision, self.now)
+        remains::handler_of(failure, &last_try.value, self.salt_of(failure), self.now)
+    }
+
+    /// Returns what tells the present state of a job from all its other states.
+    fn salt_of(&self, job: &Job) -> [u64; 2] {
+        if job.revision != self.batch.bounds.revision {
+            return [job.revision, 0];
+        }
+        // This command has changed the job, and a client does not know the revision that its writes will get.
+        let paths =
+            [Home::Ordinary, Home::Ruled, Home::Failed].map(|home| [home.prefix(), &job.name].concat());
+        let stored =
+            paths.iter().filter_map(|path| self.batch.keys.get_if_known(path)).map(|key| key.revision);
+        [stored.max().unwrap_or(0), 1 + self.reply.notices.len() as u64]
     }
 
     pub(super) fn add_handler(&mut self, failure: &Job, mut handler: Job) {

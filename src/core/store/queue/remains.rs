@@ -104,8 +104,9 @@ pub(super) fn last_try(started: Option<Timestamp>, finished: Timestamp) -> Bytes
 }
 
 /// Returns the job that calls the handler of a failure. `salt` tells this failure from earlier ones of the job.
-pub(super) fn handler_of(failure: &Job, last_try: &[u8], salt: u64, now: Timestamp) -> Job {
-    let name = format!("{:032x}", xxh3_128(&[&failure.name[..], &salt.to_le_bytes()].concat()));
+pub(super) fn handler_of(failure: &Job, last_try: &[u8], salt: [u64; 2], now: Timestamp) -> Job {
+    let salt = salt.map(u64::to_le_bytes);
+    let name = format!("{:032x}", xxh3_128(&[&failure.name[..], salt.as_flattened()].concat()));
     let call = Some(&failure.call).filter(|call| call.len() <= HANDLED_CALL_MAX);
     let call = format!(
         concat!(
