@@ -103,6 +103,10 @@ impl Batch<'_> {
         } else if let Some(other) = peek(MOVES) {
             return Outcome::Moved(other);
         } else {
+            // But a copy may lack a job that has ended since these were read.
+            for prefix in [RESULTS, DROPS, CANCELLATIONS, MOVES] {
+                self.read(prefix, name, reading);
+            }
             state
         })
     }
