@@ -48,7 +48,7 @@ impl QueueMachine<'_> {
         if let Some(state) = success_of(end) {
             return self.succeed(job, state, end);
         }
-        if is_job && job.tries > 1 && self.finish_late_success(&job)? {
+        if is_job && self.finish_late_success(&job)? {
             return Ok(EndResult::Stored);
         }
         if !matches!(end.outcome, TryOutcome::Consumed) {
