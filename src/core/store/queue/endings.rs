@@ -251,7 +251,7 @@ impl QueueMachine<'_> {
     }
 
     pub(super) fn has_room_for_handler(&self, handler: &Job) -> bool {
-        self.has_room_for(WritePurpose::Needed, 2 * self.batch.weight(100) + handler.call.len() as u64)
+        self.has_room_for(WritePurpose::Needed, 3 * self.batch.weight(70) + handler.call.len() as u64)
     }
 
     /// Returns the job of a handler that is pending.
@@ -276,10 +276,8 @@ impl QueueMachine<'_> {
     pub(super) fn add_handler(&mut self, failure: &Job, mut handler: Job) {
         self.add(&mut handler);
         self.notify(NoticeKind::Added, &handler, String::new());
-        // Only a lost try can still succeed.
-        if failure.tries > 1 || failure.reason == reasons::LOST {
-            self.batch.put(&keys::note(&failure.name, Note::Final), Bytes::new());
-        }
+        // The number of tries does not tell whether a lost one may still succeed, because a retry resets it.
+        self.batch.put(&keys::note(&failure.name, Note::Final), Bytes::new());
     }
 
     // Cancellation
