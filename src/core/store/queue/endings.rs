@@ -18,7 +18,7 @@ use crate::store::work::TICKETS;
 
 /// The most characters of a reason that a client has given.
 pub(super) const REASON_MAX: usize = 300;
-/// The most characters of a reason in a store that is nearly full. The deletion of a ticket makes up for them.
+/// The most characters of a reason in a store that is nearly full.
 const SHORT_REASON_MAX: usize = 64;
 /// The time until which a consumer leaves a job alone that a full store does not let fail.
 const NEVER: Timestamp = Timestamp(253_402_300_799_000_000);
@@ -251,7 +251,12 @@ impl QueueMachine<'_> {
     }
 
     pub(super) fn has_room_for_handler(&self, handler: &Job) -> bool {
-        self.has_room_for(WritePurpose::Needed, 3 * self.batch.weight(70) + handler.call.len() as u64)
+        // All other jobs may fail too, which is never refused. The note of a pending handler then replaces the ticket.
+        let reasons = self.batch.index.lengths().0 * SHORT_REASON_MAX as u64;
+        self.has_room_for(
+            WritePurpose::Needed,
+            reasons + 3 * self.batch.weight(70) + handler.call.len() as u64,
+        )
     }
 
     /// Returns the job of a handler that is pending.

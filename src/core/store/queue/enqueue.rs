@@ -83,9 +83,21 @@ impl QueueMachine<'_> {
             Some(_) => Absorbers::Recent,
             None => Absorbers::Waiting,
         };
+        // A duplicate takes some room too: for its record, and for the note that the absorber is shared.
+        let can_be_duplicate = job.group().is_some() && !enqueue.is_plain && !enqueue.is_periodic;
+        if can_be_duplicate
+            && !self.batch.bounds.refuses_puts
+            && !self.has_room(WritePurpose::Needed, new.id.len())
+        {
+            return Ok(Err(self.no_room()));
+        }
         let absorber = if enqueue.is_held { None } else { self.absorb(&job, absorbers, enqueue.is_plain)? };
         if absorber.is_none() {
-            let keys = 2 + 2 * u64::from(record.is_some());
+            // Each argument may get a key that keeps its outcome.
+            let pinned = if self.reply.handled == 0 { enqueue.pinned } else { 0 };
+            let unpinned =
+                if new.needs_siblings { 0 } else { (new.needs.len() as u64).saturating_sub(pinned) };
+            let keys = 2 + 2 * u64::from(record.is_some()) + unpinned;
             let bytes =
                 keys * self.batch.weight(new.id.len() + 40) + (new.call.len() + 40 * new.needs.len()) as u64;
             if !enqueue.is_plain && !self.has_room_for(self.purpose_of(enqueue.parent.as_ref()), bytes) {
