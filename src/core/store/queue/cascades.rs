@@ -10,7 +10,8 @@ use super::lookups::Found;
 use super::lookups::ReadMode::{Binding, Loose};
 use super::remains::{self, Outcome, reasons};
 use super::{JobState, JobStatus, NoticeKind, QueueMachine, Step};
-use crate::store::scheduler::keys::{self, LOOP_DEPTH, NEEDED, Note, OUTCOMES, Returned, STOPS};
+use crate::store::scheduler::keys::{self, CHILDREN, LOOP_DEPTH, NEEDED, Note, OUTCOMES, Returned, STOPS};
+use crate::store::work::TICKETS;
 
 /// The most jobs that are looked at to find out whether a task has occurred before in a loop.
 const LOOP_LENGTH_MAX: usize = 128;
@@ -76,6 +77,8 @@ impl QueueMachine<'_> {
         self.batch.depend_on(path);
         if let Some(name) = path.strip_prefix(OUTCOMES) {
             self.batch.depend_on(&[NEEDED, name].concat());
+        } else if let Some(parent) = keys::owner_of(path).filter(|_| path.starts_with(CHILDREN)) {
+            self.batch.depend_on(&[TICKETS, parent].concat());
         }
         self.batch.delete(path);
         Ok(())

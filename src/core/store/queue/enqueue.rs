@@ -91,21 +91,22 @@ impl QueueMachine<'_> {
         {
             return Ok(Err(self.no_room()));
         }
+        let ticket = parent.filter(|_| new.needs_siblings).and_then(|parent| self.ticket_of(parent));
         let absorber = if enqueue.is_held { None } else { self.absorb(&job, absorbers, enqueue.is_plain)? };
         if absorber.is_none() {
             // Each argument may get a key that keeps its outcome.
             let pinned = if self.reply.handled == 0 { enqueue.pinned } else { 0 };
-            let unpinned =
-                if new.needs_siblings { 0 } else { (new.needs.len() as u64).saturating_sub(pinned) };
+            let unpinned = if ticket.is_some() { 0 } else { (new.needs.len() as u64).saturating_sub(pinned) };
             let keys = 2 + 2 * u64::from(record.is_some()) + unpinned;
             let bytes =
                 keys * self.batch.weight(new.id.len() + 40) + (new.call.len() + 40 * new.needs.len()) as u64;
             if !enqueue.is_plain && !self.has_room_for(self.purpose_of(enqueue.parent.as_ref()), bytes) {
                 return Ok(Err(self.no_room()));
             }
-            if !new.needs_siblings
-                && let Err(refusal) = self.keep_arguments(&mut job, enqueue, is_doomed)?
-            {
+            if let Some((path, value)) = ticket {
+                // A copy that lacks this job would delete the siblings' outcomes with their records.
+                self.batch.put(&path, value);
+            } else if let Err(refusal) = self.keep_arguments(&mut job, enqueue, is_doomed)? {
                 return Ok(Err(refusal));
             }
             if !enqueue.is_plain && job.live_home() == Home::Ruled {
@@ -142,6 +143,12 @@ impl QueueMachine<'_> {
         let first_due = job.timing.due().map_or(self.now, |due| due.max(self.now));
         self.batch.put(&[TICKETS, &job.name].concat(), remains::ticket(first_due));
         self.batch.put(&job.path(), job.encode());
+    }
+
+    /// Returns the path and the value of a job's ticket. A failure has none.
+    fn ticket_of(&self, job: &Job) -> Option<(Vec<u8>, Bytes)> {
+        let path = [TICKETS, &job.name].concat();
+        self.batch.peek(&path).map(|ticket| (path, ticket.value))
     }
 
     fn purpose_of(&self, parent: Option<&Parent>) -> WritePurpose {

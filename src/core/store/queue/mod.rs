@@ -18,8 +18,8 @@
 //! argument has failed must fail too, for example. So any command can continue a *cascade* that another one has left.
 //!
 //! On a client, the index may be behind. So it only proposes steps, and each step reads the keys that it depends on.
-//! Where the absence of keys matters, one key stands for them: `needed/NAME` for the dependents of a job, and a guard
-//! for lines, concurrency and cycles.
+//! Where the absence of keys matters, one key stands for them: `needed/NAME` for the dependents of a job, a parent's
+//! ticket for the children that need their siblings, and a guard for lines, concurrency and cycles.
 
 /// Returns whether a test has planted this bug in the machine. Always `false` without the feature `mutants`.
 macro_rules! queue_mutant {

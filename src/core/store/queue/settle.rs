@@ -158,6 +158,7 @@ impl QueueMachine<'_> {
 
     fn postpone(&mut self, mut job: Job, due: Option<Timestamp>) -> Step {
         for record in self.batch.paths_under(&keys::child(&job.name, b"")) {
+            self.batch.depend_on(&[TICKETS, &job.name].concat());
             self.delete(&record)?;
         }
         self.begin_step(job.call.len())?;

@@ -49,7 +49,7 @@ pub(in crate::store) const ITEM_PREFIXES: [&[u8]; 2] = [b"live/item/", b"live+/i
 pub(in crate::store) const CONSUMER_PREFIX: &[u8] = b"live/consumer/";
 pub(in crate::store) const NEEDED: &[u8] = b"needed/";
 pub(in crate::store) const OUTCOMES: &[u8] = b"outcome/";
-pub(super) const CHILDREN: &[u8] = b"child/";
+pub(in crate::store) const CHILDREN: &[u8] = b"child/";
 pub(in crate::store) const NOTES: &[u8] = b"note/";
 pub(in crate::store) const PAUSES: &[u8] = b"paused/";
 pub(in crate::store) const PROFILES: &[u8] = b"live+/profile/";
@@ -288,7 +288,7 @@ pub(in crate::store) fn name_of(key: &[u8]) -> &[u8] {
 }
 
 /// Returns the job that a note or a record of children belongs to, if any.
-pub(super) fn owner_of(path: &[u8]) -> Option<&[u8]> {
+pub(in crate::store) fn owner_of(path: &[u8]) -> Option<&[u8]> {
     name_of(path).split(|byte| *byte == b'.').next().filter(|owner| !owner.is_empty())
 }
 
