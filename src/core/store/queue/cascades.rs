@@ -146,7 +146,10 @@ impl QueueMachine<'_> {
         let state = self.state_for_dependents(&found);
         match (state.status, found) {
             (JobStatus::Canceled, _) => JobVerdict::CancelAfter(state.id),
-            (JobStatus::Waiting, _) if !job.rules.needs.contains(&state.id) => JobVerdict::WaitFor(state.id),
+            // A retry of that job finds only the failures that name it.
+            (JobStatus::Waiting | JobStatus::Failed, _) if !job.rules.needs.contains(&state.id) => {
+                JobVerdict::WaitFor(state.id)
+            }
             (JobStatus::Waiting, Found::Stored(returned))
                 if job.rules.returned == Some(Returned::Unchecked) =>
             {

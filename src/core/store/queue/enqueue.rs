@@ -268,7 +268,12 @@ impl QueueMachine<'_> {
         let needs = job.rules.needs.clone();
         // Until the job is stored, this key keeps the outcomes from being garbage.
         let hold = keys::child(b"", &job.name);
-        let is_continued = self.reply.handled == 0 && enqueue.pinned > 0 && self.batch.get(&hold).is_some();
+        let held = (self.reply.handled == 0 && enqueue.pinned > 0).then(|| self.batch.get(&hold)).flatten();
+        let is_continued = held.is_some();
+        // It also has the jobs that stand for some of the arguments.
+        let others = held.iter().flat_map(|key| key.value.split(|byte| *byte == b' ').skip(needs.len()));
+        job.rules.needs.extend(others.map(text));
+        let held_count = if is_continued { job.rules.needs.len() } else { 0 };
         let first = if is_continued { needs.len().min(enqueue.pinned as usize) } else { 0 };
         let purpose = enqueue.parent.as_ref().map_or(WritePurpose::Result, |_| WritePurpose::Needed);
         let hold_bytes = if is_continued { 0 } else { 40 * needs.len() };
@@ -290,8 +295,8 @@ impl QueueMachine<'_> {
             result.and_then(|kept| self.begin_step(job.call.len() + 40 * needs.len()).map(|()| kept));
         match result {
             Err(OverBudget) if pinned > 0 => {
-                if !is_continued {
-                    self.batch.put_expiring(&hold, needs.join(" ").into(), HOLD_TTL);
+                if job.rules.needs.len() > held_count {
+                    self.batch.put_expiring(&hold, job.rules.needs.join(" ").into(), HOLD_TTL);
                 }
                 self.reply.pinned = pinned as u64;
             }
