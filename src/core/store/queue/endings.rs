@@ -200,13 +200,14 @@ impl QueueMachine<'_> {
                 let stores_try = self.write_ahead(&trace, &full, None, other_bytes)?;
                 (full, stores_try)
             } else {
-                let has_room = self.has_room(WritePurpose::Result, trace.len() + brief.len());
+                let bytes = self.batch.weight(trace.len() + brief.len());
+                let has_room = self.has_room_beside_failures(WritePurpose::Result, bytes);
                 let stores_try = !brief.is_empty() && has_room && self.batch.fits(other_bytes + brief.len());
                 (brief, stores_try)
             };
         let salt = self.salt_of(&job);
         self.remove(&job);
-        let is_short = !self.has_room_for(WritePurpose::Result, reason.len() as u64)
+        let is_short = !self.has_room_beside_failures(WritePurpose::Result, reason.len() as u64)
             || !self.batch.fits(job.call.len() + 6 * reason.len());
         cut(reason, if is_short { SHORT_REASON_MAX } else { 2 * REASON_MAX }).clone_into(&mut job.reason);
         job.home = Home::Failed;
@@ -251,12 +252,17 @@ impl QueueMachine<'_> {
     }
 
     pub(super) fn has_room_for_handler(&self, handler: &Job) -> bool {
-        // All other jobs may fail too, which is never refused. The note of a pending handler then replaces the ticket.
-        let reasons = self.batch.index.lengths().0 * SHORT_REASON_MAX as u64;
-        self.has_room_for(
+        self.has_room_beside_failures(
             WritePurpose::Needed,
-            reasons + 3 * self.batch.weight(70) + handler.call.len() as u64,
+            3 * self.batch.weight(70) + handler.call.len() as u64,
         )
+    }
+
+    /// Returns whether a failure may take so many more bytes. All other jobs may fail too, and that is never refused.
+    fn has_room_beside_failures(&self, purpose: WritePurpose, bytes: u64) -> bool {
+        // Each would grow by its reason. The note of a pending handler takes the room of the ticket.
+        let reasons = self.batch.index.lengths().0 * SHORT_REASON_MAX as u64;
+        self.has_room_for(purpose, bytes) && self.has_room_for(WritePurpose::Needed, bytes + reasons)
     }
 
     /// Returns the job of a handler that is pending.
