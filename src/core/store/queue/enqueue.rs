@@ -291,8 +291,12 @@ impl QueueMachine<'_> {
                 Ok(())
             });
         }
-        let result =
-            result.and_then(|kept| self.begin_step(job.call.len() + 40 * needs.len()).map(|()| kept));
+        // The outcomes may have used the room that the job was admitted for.
+        let bytes = job.call.len() + 40 * needs.len();
+        let has_room = needs.is_empty()
+            || self.has_room_for(WritePurpose::Needed, bytes as u64 + 4 * self.batch.weight(80));
+        let result = result.map(|kept| if kept.is_ok() && !has_room { Err(self.no_room()) } else { kept });
+        let result = result.and_then(|kept| self.begin_step(bytes).map(|()| kept));
         match result {
             Err(OverBudget) if pinned > 0 => {
                 if job.rules.needs.len() > held_count {
