@@ -199,8 +199,8 @@ fn a_copy_that_lacks_a_join_keeps_the_outcomes_of_its_siblings() {
         let parent = take(&mut world, &worker);
         let child = |number: u64| JobSpec { record: number.to_string(), ..JobSpec::new(number, "simple") };
         let needs = world.enqueue(&[child(1)], Some(&parent), false);
-        let job = world.enqueue(&[JobSpec { needs, ..child(2) }], Some(&parent), true).remove(0);
-        end(&mut world, &parent, TryOutcome::Returned { job });
+        world.enqueue(&[JobSpec { needs, ..child(2) }], Some(&parent), true);
+        end(&mut world, &parent, parent.success(0));
         world.steer(&QueueAction::Cancel { job: child(1).id, stops: false });
         assert_eq!(world.members.state(&child(2).id).status, JobStatus::Canceled);
     }
