@@ -125,7 +125,7 @@ impl World {
                 let id = other.map_or(&spec.id, |(_, id)| id);
                 match other {
                     Some(_) => {
-                        self.note_event(if spec.key().is_some() { "absorbed" } else { "earlier child" })
+                        self.note_event(if spec.key().is_some() { "absorbed" } else { "earlier child" });
                     }
                     None => self.invariants.add(spec.clone()),
                 }
@@ -250,7 +250,7 @@ impl World {
                 self.invariants.start(taken, is_current, &mut self.members);
             }
             let offered = Offered { worker: worker.clone(), tries, is_current, is_empty: offer.is_empty };
-            self.conclude(client, &reply, false, Some(&offered).filter(|_| most > 0));
+            self.conclude(client, &reply, false, (most > 0).then_some(&offered));
             return offered.tries;
         }
         panic!("a settle never ends")
