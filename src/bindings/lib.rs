@@ -69,7 +69,7 @@ mod _coterie {
     use super::cluster::patch::{patch_apply, patch_between};
     #[pymodule_export]
     use super::cluster::queues::{
-        QueueCopy, QueueReads, queue_consumer_keys, queue_last_changes, queue_watched_prefix,
+        QueueReads, SharedQueueCopy, queue_consumer_keys, queue_last_changes, queue_watched_prefix,
     };
     #[pymodule_export]
     use super::cluster::rate::{rate_decide, rate_refund};

@@ -14,8 +14,9 @@ use coterie_core::store::{
     CommandOutcome, KeyEntry, OperationOutcome, Put, RangeQuery, Store, StoreAnswer, StoreCommand, StoreQuery,
 };
 use coterie_core::verification::check::linearizability::{
-    Conflict, ConflictRole, Counter, CounterAction, Judge, Lock, LockAction, Model, NEVER, Operation, Queue,
-    QueueAction, Register, RegisterAction, SequenceKind, Sequences, Set, SetAction, UnknownReason, Verdict,
+    Conflict, ConflictRole, Counter, CounterAction, FifoAction, Judge, Lock, LockAction, Model, NEVER,
+    Operation, Queue, Register, RegisterAction, SequenceKind, Sequences, Set, SetAction, UnknownReason,
+    Verdict,
 };
 use coterie_core::verification::sim::standard::HORIZON;
 use coterie_core::verification::sim::standard::replicated::ReplicatedScenario;
@@ -348,18 +349,18 @@ impl Object for PlainSequence {
 struct PlainQueue(VecDeque<u32>);
 
 impl Object for PlainQueue {
-    type Action = QueueAction;
+    type Action = FifoAction;
 
     fn new() -> Self {
         Self(VecDeque::new())
     }
 
-    fn answer(&mut self, asked: QueueAction) -> QueueAction {
-        if let QueueAction::Enqueue(value) = asked {
+    fn answer(&mut self, asked: FifoAction) -> FifoAction {
+        if let FifoAction::Enqueue(value) = asked {
             self.0.push_back(value);
             return asked;
         }
-        self.0.pop_front().map_or(QueueAction::DequeueEmpty, QueueAction::Dequeue)
+        self.0.pop_front().map_or(FifoAction::DequeueEmpty, FifoAction::Dequeue)
     }
 }
 
@@ -528,13 +529,13 @@ proptest! {
     #[test]
     fn queues_match_the_naive_search(
         generated in prop::collection::vec(generated(prop_oneof![
-            (1..4_u32).prop_map(QueueAction::Enqueue),
-            Just(QueueAction::DequeueEmpty),
+            (1..4_u32).prop_map(FifoAction::Enqueue),
+            Just(FifoAction::DequeueEmpty),
         ]), 0..8),
     ) {
         let operations = history::<PlainQueue>(&generated, |answer| match answer {
-            QueueAction::Dequeue(value) => QueueAction::Dequeue(value % 3 + 1),
-            QueueAction::DequeueEmpty => QueueAction::Dequeue(1),
+            FifoAction::Dequeue(value) => FifoAction::Dequeue(value % 3 + 1),
+            FifoAction::DequeueEmpty => FifoAction::Dequeue(1),
             other => other,
         });
         agree::<PlainQueue, _>(&Queue::default(), &operations)?;
@@ -544,21 +545,21 @@ proptest! {
     #[ignore = "slow"]
     fn queues_with_unique_values_match_the_naive_search(
         mut generated in prop::collection::vec(generated(prop_oneof![
-            Just(QueueAction::Enqueue(0)),
-            Just(QueueAction::DequeueEmpty),
+            Just(FifoAction::Enqueue(0)),
+            Just(FifoAction::DequeueEmpty),
         ]), 0..9),
         wrong_value in 0..9_u32,
     ) {
         unique(&mut generated, |asked, number| match asked {
-            QueueAction::Enqueue(_) => QueueAction::Enqueue(number),
+            FifoAction::Enqueue(_) => FifoAction::Enqueue(number),
             other => other,
         });
         for one in &mut generated {
-            one.unknown &= matches!(one.asked, QueueAction::Enqueue(_));
+            one.unknown &= matches!(one.asked, FifoAction::Enqueue(_));
         }
         let operations = history::<PlainQueue>(&generated, |answer| match answer {
-            QueueAction::Dequeue(_) if wrong_value == 0 => QueueAction::DequeueEmpty,
-            QueueAction::Dequeue(_) | QueueAction::DequeueEmpty => QueueAction::Dequeue(wrong_value),
+            FifoAction::Dequeue(_) if wrong_value == 0 => FifoAction::DequeueEmpty,
+            FifoAction::Dequeue(_) | FifoAction::DequeueEmpty => FifoAction::Dequeue(wrong_value),
             other => other,
         });
         prop_assert!(Queue::default().by_values(&operations).is_some());
@@ -569,22 +570,22 @@ proptest! {
     #[ignore = "slow"]
     fn queues_with_unanswered_dequeues_match_the_naive_search(
         mut generated in prop::collection::vec(generated(prop_oneof![
-            Just(QueueAction::Enqueue(0)),
-            Just(QueueAction::DequeueEmpty),
+            Just(FifoAction::Enqueue(0)),
+            Just(FifoAction::DequeueEmpty),
         ]), 0..9),
         wrong_value in 0..9_u32,
         lost in any::<bool>(),
     ) {
         unique(&mut generated, |asked, number| match asked {
-            QueueAction::Enqueue(_) => QueueAction::Enqueue(number),
+            FifoAction::Enqueue(_) => FifoAction::Enqueue(number),
             other => other,
         });
         for one in &mut generated {
-            one.unknown |= lost && one.point % 2 == 0 && one.asked == QueueAction::DequeueEmpty;
+            one.unknown |= lost && one.point % 2 == 0 && one.asked == FifoAction::DequeueEmpty;
         }
         let operations = history::<PlainQueue>(&generated, |answer| match answer {
-            QueueAction::Dequeue(_) if wrong_value == 0 => QueueAction::DequeueEmpty,
-            QueueAction::Dequeue(_) | QueueAction::DequeueEmpty => QueueAction::Dequeue(wrong_value),
+            FifoAction::Dequeue(_) if wrong_value == 0 => FifoAction::DequeueEmpty,
+            FifoAction::Dequeue(_) | FifoAction::DequeueEmpty => FifoAction::Dequeue(wrong_value),
             other => other,
         });
         agree::<PlainQueue, _>(&Queue::default(), &operations)?;

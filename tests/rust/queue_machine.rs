@@ -3,6 +3,7 @@
 //! A failing world prints its commands and its `Setup`. To see it again, pass that setup to `Actor::run`.
 
 mod actions;
+mod backlogs;
 mod clients;
 mod comparison;
 mod format;

@@ -67,6 +67,8 @@ class Batches:
     def store(self) -> list[str]:
         """Store the jobs, and return their ids."""
         with self._parent.enqueuing() if self._parent else _AS_IT_IS:
+            if self._parent and self._needs_fixed_siblings():
+                self._parent.fix_children(id for job in self._jobs for id in job.needs)
             for batch in self._split():
                 self._note_stored(
                     batch, self._enqueue_foreign(batch) if self._foreign_records else self._enqueue(batch)
@@ -79,7 +81,7 @@ class Batches:
             stored: list[str] = await framework.to_async(self.store)()
             return stored
         # A process whose client is in its worker has only a blocking pipe.
-        if self._foreign_records or self._store.forward is not None:
+        if self._foreign_records or self._store.forward is not None or self._needs_fixed_siblings():
             return await in_thread(self.store)
         from coterie.tasks._loops import enqueue  # the client for event loops is slow to import
 
@@ -87,6 +89,9 @@ class Batches:
             for batch in self._split():
                 self._note_stored(batch, await enqueue(self._store, Enqueue(batch, *self._command[1:])))
         return self._ids
+
+    def _needs_fixed_siblings(self) -> bool:
+        return self._parent is not None and self._tries == 1 and any(job.needs for job in self._jobs)
 
     @contextlib.contextmanager
     def reporting(self) -> Iterator[None]:
@@ -172,8 +177,7 @@ class Batches:
         return ids
 
     def _record_for(self, id: str, call: bytes) -> str:
-        # A job with a key follows the rule of its key alone, unless it must never start twice.
-        if self._parent is None or (self._options.key is not None and self._tries > 1):
+        if self._parent is None:
             return ""
         record = self._parent.record_for([self._store.name, self._options.key, plain_call(call)])
         if record and self._parent.store is not self._store:
@@ -211,7 +215,11 @@ class Batches:
         earlier = dict(zip(records, parent.recall(self._store, [*records.values()]), strict=True))
         new = [job for job in batch if earlier.get(job.id) is None]
         added = dict(zip([job.id for job in new], self._enqueue(new) if new else [], strict=False))
-        if children := [(records[id], child) for id, child in added.items() if id in records]:
+        # A job with a key follows the rule of its key alone, unless it must never start twice.
+        is_recorded = self._options.key is None or self._tries == 1
+        if is_recorded and (
+            children := [(records[id], child) for id, child in added.items() if id in records]
+        ):
             parent.remember(children, self._tries)
         return [*itertools.takewhile(bool, (earlier.get(job.id) or added.get(job.id, "") for job in batch))]
 
@@ -227,6 +235,9 @@ class Batches:
         if self._parent is not None:
             stored = [*zip(batch, ids, strict=False)]
             self._parent.children.update((id, self._foreign_records.get(job.id, "")) for job, id in stored)
+            for job, id in stored if self._tries > 1 else ():
+                if record := job.record or self._foreign_records.get(job.id):
+                    self._parent.repeatable[id] = record, job.needs
             # A job that has absorbed this one may have ended already, and a rollback deletes the record.
             if self._options.key is None and not self._store.waits_for_commit:
                 self._parent.kept.update(id for job, id in stored if job.record)

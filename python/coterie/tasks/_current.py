@@ -11,13 +11,14 @@ import json
 import logging
 import os
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from coterie._base.awaitables import in_thread
 from coterie._base.exports import public
 from coterie._cluster.client.cores import OUTAGES
 from coterie._cluster.recipes.queues.messages import Parent, ParentEnded, ReadChildren, RecordChildren, Report
+from coterie._cluster.recipes.queues.new_items import BATCH_MAX
 from coterie._cluster.recipes.queues.producers_sync import error_of
 from coterie.exceptions import QuotaError
 from coterie.tasks._store import JobStore
@@ -113,6 +114,8 @@ class Run:
         self.children: dict[str, str] = {}
         #: Those whose results stay for it.
         self.kept: set[str] = set()
+        #: Those that a later try may enqueue anew, each with the name of its record and the jobs among its arguments.
+        self.repeatable: dict[str, tuple[str, Sequence[str]]] = {}
         self._recorded = 0
         _runs[id(job)] = self
 
@@ -155,6 +158,23 @@ class Run:
     def remember(self, children: Sequence[tuple[str, str]], tries: int) -> None:
         """Record children with so many tries, which their own command cannot record. Each has its record and its id."""
         self.store.change(RecordChildren(self.name, children, tries > 1))
+
+    def fix_children(self, jobs: Iterable[str]) -> None:
+        """Let no later try repeat some children, or those that they need. A job with one try is about to get them.
+
+        A later try must pass it the same jobs, or its call would count as a new one.
+        """
+        fixed: dict[str, str] = {}
+        unseen = [*jobs]
+        while unseen:
+            if (id := unseen.pop()) in self.repeatable and id not in fixed:
+                fixed[id], needs = self.repeatable[id]
+                unseen += needs
+        children = [(record, id) for id, record in fixed.items()]
+        for at in range(0, len(children), BATCH_MAX):
+            self.remember(children[at : at + BATCH_MAX], 1)
+        for id in fixed:
+            self.repeatable.pop(id, None)
 
     def note_canceled(self, child: str) -> None:
         """Delete the record of a remembered child, whose status may be unknown by the time of a later try."""

@@ -4,11 +4,11 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use coterie_core::store::{
-    self, Circumstances, EarlierChild, EndResult, Enqueue, Fetched, JobDetails, JobState, JobStatus,
+    self, Circumstances, CopyRun, EarlierChild, EndResult, Enqueue, Fetched, JobDetails, JobState, JobStatus,
     Leftover, Mark, Missing, NewJob, Notice, NoticeKind, Obstacle, Offer, Parent, Plan, QueueAction,
     QueueAnswer, QueueCommand, QueueQuery, QueueRefusal, QueueReply, QueueSize, RateRoom, RateRule,
-    Retention, Revision, Room, Run, Scan, StoredKey, Take, TakenJob, TaskCounts, TaskProfile, Timestamp,
-    TryEnd, TryOutcome, WorkerProfile,
+    Retention, Revision, Room, Scan, StoredKey, Take, TakenJob, TaskCounts, TaskProfile, Timestamp, TryEnd,
+    TryOutcome, WorkerProfile,
 };
 use coterie_macros::shielded;
 use pyo3::prelude::*;
@@ -168,8 +168,8 @@ impl QueueReads {
 /// Runs the commands and queries of a queue for a store that does not. Until `install`, it has no keys of its own.
 ///
 /// `room` is the store's quota and its free bytes, or None if it does not tell them.
-#[pyclass(frozen, module = "coterie._coterie")]
-pub(crate) struct QueueCopy {
+#[pyclass(frozen, module = "coterie._coterie", name = "QueueCopy")]
+pub(crate) struct SharedQueueCopy {
     prefix_length: usize,
     steps_max: usize,
     copy: Mutex<store::QueueCopy>,
@@ -177,7 +177,7 @@ pub(crate) struct QueueCopy {
 
 #[shielded]
 #[pymethods]
-impl QueueCopy {
+impl SharedQueueCopy {
     #[new]
     fn new(prefix: &[u8], steps_max: usize) -> Self {
         Self { prefix_length: prefix.len(), steps_max, copy: Mutex::default() }
@@ -219,8 +219,8 @@ impl QueueCopy {
         let (py, query, given) = (query.py(), QueueQuery::read(query)?, self.circumstances(room));
         let run = locked(py, &self.copy).answer(&query, &locked(py, &reads.fetched), given);
         match run {
-            Run::Missing(missing) => missing.show(py),
-            Run::Complete(answer) => show_answer(py, &answer),
+            CopyRun::Missing(missing) => missing.show(py),
+            CopyRun::Complete(answer) => show_answer(py, &answer),
         }
     }
 
@@ -242,14 +242,14 @@ impl QueueCopy {
         let given = Circumstances { is_full, spread, ..self.circumstances(room) };
         let run = locked(py, &self.copy).plan(&command, &locked(py, &reads.fetched), given);
         let show = |run| match run {
-            Run::Missing(missing) => Missing::show(&missing, py),
-            Run::Complete(plan) => Plan::show(&plan, py),
+            CopyRun::Missing(missing) => Missing::show(&missing, py),
+            CopyRun::Complete(plan) => Plan::show(&plan, py),
         };
         run.ok().map(show).transpose()
     }
 }
 
-impl QueueCopy {
+impl SharedQueueCopy {
     fn circumstances(&self, room: Option<(u64, i64)>) -> Circumstances {
         let room = room.map(|(quota, free)| Room { quota, free });
         Circumstances {

@@ -91,6 +91,34 @@ def test_a_backlog_of_parents_with_many_children_ends(tasks, runner, tmp_path):
     assert (tasks.failures(), keys_left(tasks)) == ([], [])
 
 
+def work_off(tasks, concurrency):
+    end = time.monotonic() + 2 * TIMEOUT
+    while tasks.queue.qsize():
+        assert time.monotonic() < end, tasks.counts()
+        tasks.work(concurrency=concurrency, processes=1, burst=True, fork=True)
+    assert (tasks.failures(), keys_left(tasks)) == ([], [])
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_parents_whose_results_do_not_fit_together_take_turns(tasks):
+    part = tasks.task(lambda _: "x" * 5000, name="part")
+    join = tasks.task(len)
+    parent = tasks.task(lambda _: join.enqueue(part.enqueue_many(zip(range(10)))), name="parent")
+    enqueue_until_full(lambda _: parent.enqueue("x" * 30_000))
+    work_off(tasks, 16)
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_a_fast_task_leaves_room_for_the_results_of_a_slow_one(tasks):
+    fast = tasks.task(lambda: "x" * 8000, name="fast")
+    slow = tasks.task(lambda: "x" * 8000, name="slow", rate=10, per=1)
+    join = tasks.task(lambda *_: None, name="join")
+    enqueue_until_full(lambda _: join.enqueue(fast.enqueue(), slow.enqueue(), "x" * 25_000))
+    work_off(tasks, 2)
+
+
 @pytest.mark.slow
 @pytest.mark.ci
 def test_each_job_of_a_failing_backlog_gets_its_handler(tasks):

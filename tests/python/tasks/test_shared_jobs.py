@@ -72,6 +72,28 @@ def test_a_retry_by_hand_repeats_the_finished_children_unless_they_have_one_try(
     assert (job.status(), len(calls), keys_left(tasks)) == ("done", runs, [])
 
 
+@pytest.mark.parametrize("key", [None, "price"])
+@pytest.mark.parametrize("error", [Fail("down"), OSError()])
+def test_a_child_with_one_try_is_not_repeated_because_its_arguments_are(tasks, home, key, error):
+    charges, errors = [], [error]
+    price = home.task(abs, priority=-1)
+    charge = home.task(lambda cents: charges.append(cents), name="charge", tries=1, priority=-1)  # noqa: PLW0108
+
+    @tasks.task
+    def parent():
+        first = (price.options(key=key) if key else price).enqueue(-7)
+        charge.enqueue(price.enqueue(first))
+        if errors:
+            raise errors.pop()
+
+    job = parent.enqueue()
+    for _ in range(2):
+        tasks.drain()
+        home.drain()
+        job.retry()
+    assert (job.status(), charges, keys_left(tasks), keys_left(home)) == ("done", [7], [], [])
+
+
 def test_a_retry_by_hand_finds_a_child_that_still_waits(tasks, home):
     children, errors = [], [Fail("down")]
     child = home.task(abs)

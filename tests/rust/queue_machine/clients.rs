@@ -7,9 +7,9 @@ use coterie_core::base::random::Random;
 #[cfg(feature = "mutants")]
 use coterie_core::store::QueueMutant;
 use coterie_core::store::{
-    Circumstances, CommandOutcome, Compare, ComparedValue, Comparison, Fetched, KeyRange, Missing, Plan, Put,
-    PutLease, QueueAction, QueueCommand, QueueCopy, QueueReply, RateLimit, RateRoom, RateRule, Revision, Run,
-    StoreCommand, StoreOperation, StoreRefusal,
+    Circumstances, CommandOutcome, Compare, ComparedValue, Comparison, CopyRun, Fetched, KeyRange, Missing,
+    Plan, Put, PutLease, QueueAction, QueueCommand, QueueCopy, QueueReply, RateLimit, RateRoom, RateRule,
+    Revision, StoreCommand, StoreOperation, StoreRefusal,
 };
 
 use super::members::{Members, QUEUE, key};
@@ -96,7 +96,7 @@ impl Clients {
         for _ in 0..1000 {
             let copy = if uses_copy { &mut runner.copy } else { &mut runner.empty };
             match copy.plan(command, &fetched, given).expect("the store is not full") {
-                Run::Missing(missing) if missing.needs_copy => {
+                CopyRun::Missing(missing) if missing.needs_copy => {
                     let oldest = self.copied_from.max(runner.committed_at).max(runner.copied_at);
                     runner.follow(
                         members,
@@ -105,17 +105,17 @@ impl Clients {
                     self.was_current &= runner.copied_at == present;
                     (fetched, uses_copy) = (Fetched::default(), true);
                 }
-                Run::Missing(missing) => {
+                CopyRun::Missing(missing) => {
                     self.fetch(members, missing, read_at, &mut fetched);
                     read_at += self.random.below(present - read_at + 1);
                 }
-                Run::Complete(plan) if self.commit(members, &plan, runner.steps_max) => {
+                CopyRun::Complete(plan) if self.commit(members, &plan, runner.steps_max) => {
                     if members.store.revision() > present {
                         runner.committed_at = members.store.revision();
                     }
                     return plan.reply;
                 }
-                Run::Complete(plan) => {
+                CopyRun::Complete(plan) => {
                     assert!(given.spread == 0, "a plan for the present keys does not hold: {plan:?}");
                     self.conflicts += 1;
                     (fetched, read_at, given.spread) = (Fetched::default(), present, self.random.word() | 1);

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use coterie_core::verification::check::linearizability::{
-    Counter, CounterAction, Lock, LockAction, Model, NOTHING, Operation, Queue, QueueAction, Register,
+    Counter, CounterAction, FifoAction, Lock, LockAction, Model, NOTHING, Operation, Queue, Register,
     RegisterAction, SequenceKind, Sequences, Set, SetAction, ValueNumber,
 };
 use pyo3::prelude::*;
@@ -185,9 +185,9 @@ impl Rows<'_> {
             "enqueue" | "put" | "push" if record.value == NOTHING => {
                 Err("None cannot be enqueued, because an empty queue returns None".into())
             }
-            "enqueue" | "put" | "push" => Ok(QueueAction::Enqueue(record.value)),
-            _ if !record.is_answered() => Ok(QueueAction::DequeueUnheard),
-            _ => Ok(record.reported().map_or(QueueAction::DequeueEmpty, QueueAction::Dequeue)),
+            "enqueue" | "put" | "push" => Ok(FifoAction::Enqueue(record.value)),
+            _ if !record.is_answered() => Ok(FifoAction::DequeueUnheard),
+            _ => Ok(record.reported().map_or(FifoAction::DequeueEmpty, FifoAction::Dequeue)),
         })?;
         Ok((Queue::default(), operations))
     }

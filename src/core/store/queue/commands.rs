@@ -74,14 +74,14 @@ pub enum QueueAction {
         /// The id of each job, with its tries as JSON.
         jobs: Vec<(String, Bytes)>,
     },
-    /// Records children that a separate command has added, for example to another queue.
+    /// Records children that a separate command has added, for example to another queue, or changes their records.
     #[tag(6)]
     RecordChildren {
         /// The id of the parent.
         parent: String,
         /// The name of each record, with the id of the child. An empty id deletes the record.
         children: Vec<(String, String)>,
-        /// Whether the children have more than one try.
+        /// Whether a retry by hand may repeat them.
         is_repeatable: bool,
     },
     /// Cancels a job, its dependents, and the job that it has returned.

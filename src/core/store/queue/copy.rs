@@ -60,7 +60,7 @@ pub struct Circumstances {
 
 /// The result of a run.
 #[derive(Debug)]
-pub enum Run<T> {
+pub enum CopyRun<T> {
     /// The run needs more keys.
     Missing(Missing),
     /// It had all that it needed.
@@ -190,10 +190,10 @@ impl QueueCopy {
         query: &QueueQuery,
         fetched: &Fetched,
         given: Circumstances,
-    ) -> Run<QueueAnswer> {
+    ) -> CopyRun<QueueAnswer> {
         let view = View::of((&self.keys, &self.unstored), self.is_complete, fetched);
         let answer = super::answer(query, &view, &mut self.index, bounds_of(given));
-        view.into_missing().map_or(Run::Complete(answer), Run::Missing)
+        view.into_missing().map_or(CopyRun::Complete(answer), CopyRun::Missing)
     }
 
     /// Runs a [valid](QueueCommand::is_valid) command. The copy stays as it is.
@@ -202,7 +202,7 @@ impl QueueCopy {
         command: &QueueCommand,
         fetched: &Fetched,
         given: Circumstances,
-    ) -> Result<Run<Plan>, Unstorable> {
+    ) -> Result<CopyRun<Plan>, Unstorable> {
         let view = View::of((&self.keys, &self.unstored), self.is_complete, fetched);
         // A command that needs no index gets an empty one, so that a plain enqueue does not depend on a copy.
         let mut empty = WorkScheduler::with_cascades();
@@ -216,10 +216,10 @@ impl QueueCopy {
         }
         let plan = view.plan_of(reply, changes);
         if let Some(missing) = view.into_missing() {
-            return Ok(Run::Missing(missing));
+            return Ok(CopyRun::Missing(missing));
         }
         if !given.is_full {
-            return Ok(Run::Complete(plan));
+            return Ok(CopyRun::Complete(plan));
         }
         let may_remember = |path: &Bytes| {
             matches!(command.action, QueueAction::Settle { .. })
@@ -231,7 +231,7 @@ impl QueueCopy {
             .iter()
             .map(|(path, (value, _))| may_remember(path).then(|| (path.clone(), value.clone())));
         let unstored = unstored.collect::<Option<_>>().ok_or(Unstorable)?;
-        Ok(Run::Complete(Plan { unstored, puts: Vec::new(), ..plan }))
+        Ok(CopyRun::Complete(Plan { unstored, puts: Vec::new(), ..plan }))
     }
 }
 

@@ -121,7 +121,7 @@ impl QueueMachine<'_> {
         let growth = result.len().saturating_sub(job.call.len()) as u64;
         !self.batch.is_needed(&job.name)
             || (growth == 0 && !self.batch.bounds.refuses_puts)
-            || self.has_room_for(WritePurpose::Needed, growth)
+            || self.has_room_for_result(&job.name, growth)
     }
 
     /// Removes a job that has succeeded, and stores what remains of it.

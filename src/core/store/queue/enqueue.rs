@@ -9,7 +9,7 @@ use super::lookups::Found;
 use super::lookups::ReadMode::{Binding, Loose};
 use super::remains::{self, Outcome};
 use super::room::WritePurpose;
-use super::{Enqueue, JobStatus, NewJob, OverBudget, Parent, QueueMachine, QueueRefusal, Step, Timestamp};
+use super::{Enqueue, JobStatus, NewJob, OverBudget, QueueMachine, QueueRefusal, Step, Timestamp};
 use crate::store::scheduler::keys::{self, NEEDED, Note, OUTCOMES, UNIQUE};
 use crate::store::work::TICKETS;
 
@@ -100,7 +100,7 @@ impl QueueMachine<'_> {
             let keys = 2 + 2 * u64::from(record.is_some()) + unpinned;
             let bytes =
                 keys * self.batch.weight(new.id.len() + 40) + (new.call.len() + 40 * new.needs.len()) as u64;
-            if !enqueue.is_plain && !self.has_room_for(self.purpose_of(enqueue.parent.as_ref()), bytes) {
+            if !enqueue.is_plain && !self.has_room_for_job(enqueue.parent.as_ref(), bytes) {
                 return Ok(Err(self.no_room()));
             }
             if let Some((path, value)) = ticket {
@@ -115,6 +115,8 @@ impl QueueMachine<'_> {
             self.add(&mut job);
             self.claim_key(&job, enqueue.unique_for.filter(|_| !enqueue.is_held));
         }
+        // A child with a key follows only its key, until `record_child` says that it must not be repeated.
+        let lineage = lineage.filter(|parent| !(parent.is_repeatable && job.group().is_some()));
         if let Some((record, parent)) = record.zip(lineage) {
             let child = absorber.as_ref().unwrap_or(&job.name);
             self.batch.put(&record, remains::child_record(child, parent.is_repeatable));
@@ -151,13 +153,6 @@ impl QueueMachine<'_> {
         self.batch.peek(&path).map(|ticket| (path, ticket.value))
     }
 
-    fn purpose_of(&self, parent: Option<&Parent>) -> WritePurpose {
-        parent.map_or(WritePurpose::Optional, |parent| {
-            let is_senior = self.batch.index.first_parent().is_none_or(|first| first == parent.id.as_bytes());
-            WritePurpose::Child { depth: parent.depth, is_senior }
-        })
-    }
-
     fn no_room(&self) -> QueueRefusal {
         QueueRefusal::NoRoom { quota: self.batch.room().map_or(0, |room| room.quota) }
     }
@@ -190,6 +185,10 @@ impl QueueMachine<'_> {
         let path = keys::child(parent.as_bytes(), record.as_bytes());
         if child.is_empty() {
             return self.delete(&path);
+        }
+        if group_of(child.as_bytes()).is_some() && !is_repeatable {
+            // Nothing else keeps its outcome. If it belongs to another queue, it is unknown here.
+            _ = self.keep_argument(child.as_bytes(), WritePurpose::Needed, 0)?;
         }
         self.batch.put(&path, remains::child_record(child.as_bytes(), is_repeatable));
         Ok(())

@@ -55,7 +55,7 @@ pub use commands::{
     WorkerProfile,
 };
 pub use consumers::{consumer_keys, last_changes, watched_prefix};
-pub use copy::{Circumstances, Fetched, Missing, Plan, QueueCopy, Run, Unstorable};
+pub use copy::{Circumstances, CopyRun, Fetched, Missing, Plan, QueueCopy, Unstorable};
 #[cfg(feature = "mutants")]
 pub use mutants::QueueMutant;
 pub(super) use queries::answer;
@@ -64,6 +64,9 @@ pub use questions::{
 };
 pub use room::Room;
 
+use std::cell::OnceCell;
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -85,6 +88,7 @@ struct QueueMachine<'a> {
     take: Option<&'a Take>,
     /// Whether the command relies on the index for lines, concurrency or cycles. It then conflicts with all that do.
     is_guarded: bool,
+    first_graph: OnceCell<BTreeSet<Arc<[u8]>>>,
     reply: QueueReply,
 }
 
@@ -102,9 +106,20 @@ pub(super) fn run(
 ) -> (QueueReply, Changes) {
     let take = if let QueueAction::Settle { take, .. } = &command.action { take.as_ref() } else { None };
     let (now, retention) = (command.now, command.retention);
+    // The clock of a producer may be far off, and the index would have to move many jobs back and forth.
+    if !matches!(&command.action, QueueAction::Enqueue(Enqueue { parent: None, .. })) {
+        index.set_time(now.0);
+    }
     let batch = Batch::new(keys, index, bounds);
-    let mut machine =
-        QueueMachine { batch, now, retention, take, is_guarded: false, reply: QueueReply::default() };
+    let mut machine = QueueMachine {
+        batch,
+        now,
+        retention,
+        take,
+        is_guarded: false,
+        first_graph: OnceCell::new(),
+        reply: QueueReply::default(),
+    };
     machine.reply.is_unfinished = machine.act(&command.action).is_err();
     if machine.is_guarded && !bounds.refuses_puts && !queue_mutant!(machine, GuardIsNotCompared) {
         machine.batch.depend_on(GUARD);

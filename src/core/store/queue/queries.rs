@@ -14,7 +14,8 @@ use super::{EarlierChild, JobDetails, JobState, JobStatus, Leftover, QueueAnswer
 use crate::store::WorkScheduler;
 use crate::store::scheduler::Fates;
 use crate::store::scheduler::keys::{
-    self, CONSUMER_PREFIX, FAILED, HISTORIES, LEFTOVERS, NOTES, Note, PAUSES, RECORDS, RESULTS, TRACES,
+    self, CONSUMER_PREFIX, FAILED, HISTORIES, LEFTOVERS, NOTES, Note, OUTCOMES, PAUSES, RECORDS, RESULTS,
+    TRACES,
 };
 use crate::store::work::TICKETS;
 
@@ -258,9 +259,15 @@ impl Reader<'_> {
         // Ids are random, so the first ones are a fair sample.
         let sample =
             quota.map_or_default(|_| keys.scan(&Scan { limit: SAMPLE, ..Scan::under(FAILED, true) }));
-        let paths = sample.iter().flat_map(|path| [path.to_vec(), [TRACES, keys::name_of(path)].concat()]);
-        let bytes: u64 =
-            paths.filter_map(|path| Some(self.batch.weight(path.len() + keys.get(&path)?.value.len()))).sum();
+        let weight = |prefix: &[u8], name: &[u8]| {
+            let key = keys.get(&[prefix, name].concat());
+            key.map_or(0, |key| self.batch.weight(prefix.len() + name.len() + key.value.len()))
+        };
+        let bytes_of = |name| {
+            let kept = self.batch.index.kept_bytes(name, |other| weight(OUTCOMES, other));
+            weight(FAILED, name) + weight(TRACES, name) + kept
+        };
+        let bytes: u64 = sample.iter().map(|path| bytes_of(keys::name_of(path))).sum();
         QueueSize { queued, failed, failed_bytes: bytes * failed / sample.len().max(1) as u64, quota }
     }
 

@@ -208,7 +208,7 @@ pub struct QueueSize {
     pub queued: u64,
     /// The items that have failed for good.
     pub failed: u64,
-    /// The space that those take with their tracebacks, estimated from a sample.
+    /// The space that those take with their tracebacks and the results that they need, estimated from a sample.
     pub failed_bytes: u64,
     /// The store's quota, if it has one.
     pub quota: Option<u64>,

@@ -7,10 +7,14 @@
 //!                                        reasons          need
 //! ```
 //!
-//! Parents could fill the reserve with children that are parents themselves, or with the first children of each, and
-//! then wait for each other. So deeper jobs may use more of it, and so may one parent that has already begun.
+//! Graphs could fill the reserve with the first children or results of each, and then wait for each other. So only one
+//! graph may use its second half, and the jobs that would add results to the others do not start. Deeper jobs may use
+//! more than their parents.
 
-use super::QueueMachine;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::{Parent, QueueMachine};
 
 /// Jobs leave one part in so many of the quota to locks.
 const LAST_PART: u64 = 64;
@@ -29,6 +33,8 @@ pub struct Room {
 pub(super) enum WritePurpose {
     /// For a new job from outside, or for something that a job can do without.
     Optional,
+    /// For the results of jobs that may start now. Those that run may use a little more, so few have run in vain.
+    Start,
     /// To tell how a job has ended.
     Result,
     /// For a child of a job with so many ancestors. `is_senior` says that this job may go on before all others.
@@ -52,21 +58,61 @@ impl QueueMachine<'_> {
             return true;
         };
         let last = room.quota / LAST_PART;
-        let halvings = match purpose {
-            WritePurpose::Optional => 0,
-            WritePurpose::Result => 1,
+        let usable = self.reserve(room).saturating_sub(last);
+        let untouched = match purpose {
+            WritePurpose::Optional => usable,
+            WritePurpose::Start => usable - usable / 4,
+            WritePurpose::Result => usable / 2,
             WritePurpose::Child { depth, is_senior } => {
-                depth.saturating_mul(3).saturating_add(1 + 2 * u32::from(is_senior))
+                usable.unbounded_shr(depth.saturating_mul(3).saturating_add(1 + 2 * u32::from(is_senior)))
             }
-            WritePurpose::Needed => u64::BITS,
+            WritePurpose::Needed => 0,
         };
-        let untouched = self.reserve(room).saturating_sub(last).unbounded_shr(halvings);
         let available = u64::try_from(room.free).unwrap_or(0).saturating_sub(last);
         // If other data has filled the store, a short queue may go on while it takes less than is left.
         let (jobs, job_bytes) = self.batch.index.size();
         let queue_bytes = job_bytes + jobs * 2 * self.batch.weight(0) + bytes;
         bytes.saturating_add(untouched) <= available
             || queue_bytes.max(bytes.saturating_mul(jobs + 1)) <= available
+    }
+
+    /// Returns whether the store may grow by so many bytes for the result of a job that others need.
+    pub(super) fn has_room_for_result(&self, job: &[u8], bytes: u64) -> bool {
+        let may_go_first = || self.first_graph().is_empty() || self.first_graph().contains(job);
+        self.has_room_for(WritePurpose::Result, bytes)
+            || (self.has_room_for(WritePurpose::Needed, bytes) && may_go_first())
+    }
+
+    /// Returns whether the store may grow by so many bytes for a new job.
+    pub(super) fn has_room_for_job(&self, parent: Option<&Parent>, bytes: u64) -> bool {
+        let Some(Parent { depth, id, .. }) = parent else {
+            return self.has_room_for(WritePurpose::Optional, bytes);
+        };
+        let has_room = |is_senior| self.has_room_for(WritePurpose::Child { depth: *depth, is_senior }, bytes);
+        has_room(false) || (has_room(true) && self.is_senior(id.as_bytes()))
+    }
+
+    fn is_senior(&self, parent: &[u8]) -> bool {
+        let graph = self.first_graph();
+        if graph.is_empty() { self.batch.index.is_first_parent(parent) } else { graph.contains(parent) }
+    }
+
+    /// Returns whether only the first graph may start jobs whose results others need.
+    pub(super) fn lets_one_graph_go(&self) -> bool {
+        self.batch.room().is_some()
+            && !self.has_room_for(WritePurpose::Start, 0)
+            && !self.first_graph().is_empty()
+    }
+
+    /// Returns the jobs of the graph that may use the whole reserve. The search is long, so a command reuses it.
+    pub(super) fn first_graph(&self) -> &BTreeSet<Arc<[u8]>> {
+        self.first_graph.get_or_init(|| {
+            // With the default quota, the largest child is smaller.
+            let bytes = self.batch.room().map_or(0, |room| self.reserve(room) / 64);
+            self.batch
+                .index
+                .first_graph(self.has_room_for(WritePurpose::Child { depth: 0, is_senior: true }, bytes))
+        })
     }
 
     /// Returns whether jobs have begun to use the reserve, so that those should start first whose ends free it.

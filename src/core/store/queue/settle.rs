@@ -95,7 +95,9 @@ impl QueueMachine<'_> {
     fn lack_room(&mut self, job: Job, end: &TryEnd) -> Step<EndResult> {
         self.begin_step(job.call.len())?;
         if end.tries > 1 {
-            self.give_back(untried(job), Some(self.now.plus(ROOM_DELAY)));
+            // While another graph goes first, the job does not start anyway. Afterward, it must not keep its own waiting.
+            let is_held_back = self.lets_one_graph_go() && !self.first_graph().contains(&job.name[..]);
+            self.give_back(untried(job), (!is_held_back).then(|| self.now.plus(ROOM_DELAY)));
             return Ok(EndResult::Deferred);
         }
         self.fail_unrun(&job, NoticeKind::Failed, reasons::FULL.into())?;

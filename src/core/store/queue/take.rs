@@ -20,7 +20,7 @@ use crate::store::{BATCH_ITEMS_MAX, ChosenItem, RateRoom, TakeRequest, WorkChoic
 const OFFER_BYTES_MAX: usize = 2 << 20;
 /// The most bytes of results that come with one job.
 const ARGUMENT_BYTES_MAX: usize = 1 << 18;
-/// After how long a consumer asks again if a cascade or a handler waits for room, of which no event tells.
+/// After how long a consumer asks again if a job, a cascade or a handler waits for room, of which no event tells.
 const ROOM_INTERVAL: Duration = Duration::from_secs(2);
 
 impl QueueMachine<'_> {
@@ -52,8 +52,8 @@ impl QueueMachine<'_> {
             offer.is_expired = true;
             return Ok(());
         }
-        let only = take.only.as_deref().map(Selection::Only);
-        let mut is_urgent = only.is_none() && self.is_short_of_room();
+        let first_graph = self.graph_to_finish(take);
+        let mut passes = self.passes(take, first_graph.as_deref());
         let mut passed = BTreeSet::new();
         let mut bytes = 0;
         loop {
@@ -61,8 +61,8 @@ impl QueueMachine<'_> {
             if most == 0 || bytes >= OFFER_BYTES_MAX {
                 return Ok(());
             }
-            let selection = only.unwrap_or(if is_urgent { Selection::Descendants } else { Selection::All });
-            let choice = self.choose(take, selection, most, OFFER_BYTES_MAX - bytes);
+            let Some(&pass) = passes.last() else { return Ok(()) };
+            let choice = self.choose(take, pass, most, OFFER_BYTES_MAX - bytes);
             // Each path is dealt with once, so that keys which no command has written cannot keep this going.
             let exhausted = choice.exhausted.iter().map(|path| (path, None));
             let chosen = exhausted.chain(choice.items.iter().map(|item| (&item.path, Some(item))));
@@ -87,16 +87,46 @@ impl QueueMachine<'_> {
             }
             if has_ended_any {
                 self.continue_cascades()?;
-            } else if !std::mem::take(&mut is_urgent) {
-                let WorkChoice { is_empty, due, awaits_end, obstacles, .. } = choice;
-                (offer.is_empty, offer.due) = (is_empty, due.map(Timestamp));
-                (offer.awaits_end, offer.obstacles) = (awaits_end, obstacles);
-                return Ok(());
+                continue;
+            }
+            passes.pop();
+            // A rate limit may hold back the first graph.
+            offer.due = offer.due.into_iter().chain(choice.due.map(Timestamp)).min();
+            if passes.is_empty() {
+                (offer.is_empty, offer.awaits_end) = (choice.is_empty, choice.awaits_end);
+                offer.obstacles = choice.obstacles;
+                let again = first_graph.is_some().then(|| self.now.plus(ROOM_INTERVAL));
+                offer.due = offer.due.into_iter().chain(again).min();
             }
         }
     }
 
-    fn choose(&mut self, take: &Take, selection: Selection<'_>, most: u64, bytes_max: usize) -> WorkChoice {
+    /// Returns the ids of the only jobs that may start and add results for others, if the store is that full.
+    fn graph_to_finish(&mut self, take: &Take) -> Option<Vec<String>> {
+        self.first_graph.take(); // the ends in this command may have changed it
+        let names = self.lets_one_graph_go().then(|| self.first_graph())?;
+        Some(match &take.only {
+            Some(only) => only.iter().filter(|id| names.contains(id.as_bytes())).cloned().collect(),
+            None => names.iter().map(|name| String::from_utf8_lossy(name).into()).collect(),
+        })
+    }
+
+    /// Returns the jobs to choose from, each with whether to skip those that others need. The last ones start first.
+    fn passes<'a>(&self, take: &'a Take, first_graph: Option<&'a [String]>) -> Vec<(Selection<'a>, bool)> {
+        let skips_needed = first_graph.is_some();
+        let all = take.only.as_deref().map_or(Selection::All, Selection::Only);
+        let descendants = (take.only.is_none() && self.is_short_of_room()).then_some(Selection::Descendants);
+        let others = [all].into_iter().chain(descendants).map(|selection| (selection, skips_needed));
+        others.chain(first_graph.map(|ids| (Selection::Only(ids), false))).collect()
+    }
+
+    fn choose(
+        &mut self,
+        take: &Take,
+        (selection, skips_needed): (Selection<'_>, bool),
+        most: u64,
+        bytes_max: usize,
+    ) -> WorkChoice {
         let bounds = self.batch.bounds;
         // Clients that have lost a race choose among more jobs, so that they do not all try the same ones again.
         let rivals =
@@ -111,8 +141,12 @@ impl QueueMachine<'_> {
             profile: take.profile.as_ref().map(super::WorkerProfile::limits),
             ..TakeRequest::default()
         };
-        let choosing =
-            Choosing { selection, profile: take.profile.as_ref(), counts_running: !bounds.refuses_puts };
+        let choosing = Choosing {
+            selection,
+            profile: take.profile.as_ref(),
+            counts_running: !bounds.refuses_puts,
+            skips_needed,
+        };
         let (keys, turns) = (self.batch.keys, &self.batch.changes.turns);
         let mut choice =
             self.batch.index.choose_jobs(&request, bytes_max as u64, choosing, |rate| {

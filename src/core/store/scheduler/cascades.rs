@@ -119,11 +119,6 @@ impl WorkScheduler {
         self.item_named(name).map(|item| &item.task[..])
     }
 
-    /// Returns the first of the running or waiting jobs that have recorded children.
-    pub(in crate::store) fn first_parent(&self) -> Option<&[u8]> {
-        self.graph.parents.first().map(|name| &name[..])
-    }
-
     /// Returns the items and the failures that need a job.
     pub(in crate::store) fn dependents(&self, name: &[u8]) -> impl Iterator<Item = &Path> {
         self.sources(name).filter(|path| keys::is_item(path) || path.starts_with(FAILED))
@@ -166,7 +161,7 @@ impl WorkScheduler {
         seen.contains(other)
     }
 
-    fn sources(&self, name: &[u8]) -> impl Iterator<Item = &Path> + use<'_> {
+    pub(super) fn sources(&self, name: &[u8]) -> impl Iterator<Item = &Path> + use<'_> {
         self.graph.nodes.get(name).into_iter().flat_map(|node| &node.sources)
     }
 

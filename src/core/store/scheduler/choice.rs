@@ -14,6 +14,9 @@ use super::{
 };
 use crate::store::{Milliseconds, WorkerProfile};
 
+/// How many jobs of a task are looked at to find those that no other job needs. Most tasks have only one kind.
+const LOOK_AHEAD: usize = 256;
+
 /// What a rate limit allows now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RateRoom {
@@ -72,6 +75,8 @@ pub(in crate::store) struct Choosing<'a> {
     pub(in crate::store) profile: Option<&'a WorkerProfile>,
     /// Whether other consumers will see that the chosen jobs run.
     pub(in crate::store) counts_running: bool,
+    /// Whether to leave out the jobs whose results others need.
+    pub(in crate::store) skips_needed: bool,
 }
 
 /// The items that a choice considers.
@@ -230,6 +235,11 @@ impl WorkScheduler {
                         candidate.ready = in_order(self.ready_among(items, ids).into_iter());
                     }
                 }
+                if choosing.is_some_and(|choosing| choosing.skips_needed) {
+                    let is_wanted = |(_, (.., path)): &(_, &Place)| !self.is_named(keys::name_of(path));
+                    let ready = candidate.ready.take(LOOK_AHEAD).filter(is_wanted);
+                    candidate.ready = (Box::new(ready) as Box<dyn Iterator<Item = _>>).peekable();
+                }
                 // Nobody can count the items of a consumer without an id as running.
                 let is_counted =
                     !request.consumer.is_empty() && choosing.is_none_or(|choosing| choosing.counts_running);
@@ -317,11 +327,11 @@ impl WorkScheduler {
         has_due.then(|| self.now.min(*since))
     }
 
-    fn is_paused(&self, task: &str) -> bool {
+    pub(super) fn is_paused(&self, task: &str) -> bool {
         !self.paused.is_empty() && self.paused.contains(keys::quoted(task).as_bytes())
     }
 
-    fn has_worker(&self, task: &str) -> bool {
+    pub(super) fn has_worker(&self, task: &str) -> bool {
         self.consumers.iter().any(|id| self.profiles.get(id).is_none_or(|profile| profile.knows(task)))
     }
 

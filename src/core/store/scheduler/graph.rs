@@ -20,6 +20,8 @@ pub(super) struct Graph {
     repeatable: BTreeSet<Path>,
     /// The jobs that have recorded children, and may enqueue more.
     pub(super) parents: BTreeSet<Name>,
+    /// The jobs that have an outcome, in the order in which they got it.
+    pub(super) outcomes: BTreeSet<(Revision, Name)>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -28,7 +30,7 @@ pub(super) struct Node {
     pub(super) state: NodeState,
     pub(super) sources: BTreeSet<Path>,
     /// Its notes and its records of children.
-    owned: BTreeSet<Path>,
+    pub(super) owned: BTreeSet<Path>,
     is_needed: bool,
     /// What its outcome tells.
     outcome: Option<NodeState>,
@@ -167,6 +169,12 @@ impl WorkScheduler {
         let (is_canceled, is_dropped) = (value == CANCELED, value.starts_with(DROPPED));
         let state =
             key.map(|key| NodeState { is_canceled, is_dropped, ended: key.created, ..NodeState::default() });
+        let old = self.graph.nodes.get(name).and_then(|node| node.outcome);
+        for (outcome, is_added) in [(old, false), (state, true)] {
+            if let Some(outcome) = outcome {
+                toggle(&mut self.graph.outcomes, (outcome.ended, name.into()), is_added);
+            }
+        }
         self.change_node(name, |node| node.outcome = state);
         self.set_edges(&path.into(), value.strip_prefix(MOVED).into_iter().map(Into::into).collect());
         self.follow_job(name);

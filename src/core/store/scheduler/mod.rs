@@ -34,6 +34,7 @@ mod limits;
 mod lines;
 mod lookup;
 mod messages;
+mod room;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -156,14 +156,17 @@ def test_a_worker_that_restarts_is_no_finding(monkeypatch: pytest.MonkeyPatch) -
         assert main(["doctor", cluster.url, "--timeout", "30"]) == 0
 
 
+@pytest.mark.parametrize("is_result", [False, True])
 def test_the_doctor_names_the_queue_whose_failures_fill_the_store(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], is_result: bool
 ) -> None:
     with coterie.Cluster(1, quota=1 << 20) as cluster, cluster.connect(timeout=TIMEOUT) as client:
         monkeypatch.setenv("COTERIE_SECRET", cluster.secret.decode())
         tasks = Tasks("shop", client, tries=1)
+        fetch = tasks.task(lambda: "x" * 10_000, name="fetch")
         for count, status in ((10, 0), (20, 1)):
-            tasks.task(abs, name=f"charge{count}").enqueue_many([("x" * 10_000,)] * count)
+            values = fetch.enqueue_many([()] * count) if is_result else ["x" * 10_000] * count
+            tasks.task(abs, name=f"charge{count}").enqueue_many(zip(values))
             tasks.drain()
             assert main(["doctor", cluster.url, "--timeout", "30"]) == status
         said = " ".join(capsys.readouterr().out.split())
@@ -371,6 +374,6 @@ def test_roles_limit_the_jobs_and_their_values() -> None:
     assert [it["progress"] for it in ann["running_jobs"]["rows"]] == ["7"]
     assert SECRET in ann["failed_jobs"]["rows"][0]["traceback"]
     assert ann["variables"] == ["COTERIE_SECRET"]
-    assert (bob["waiting"], bob["tasks"], bob["failed_jobs"]["rows"]) == (1, None, [])
+    assert (bob["waiting"], bob["tasks"], bob["failed_jobs"]["rows"]) == (None, None, [])
     assert not eve["exists"]
     assert SECRET not in json.dumps([bob, eve])

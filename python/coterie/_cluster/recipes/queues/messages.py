@@ -275,13 +275,13 @@ class RecordTries(NamedTuple):
 
 
 class RecordChildren(NamedTuple):
-    """Records children that a separate command has added, for example to another queue."""
+    """Records children that a separate command has added, for example to another queue, or changes their records."""
 
     #: The id of the parent.
     parent: str = ""
     #: The name of each record, with the id of the child. An empty id deletes the record.
     children: Sequence[tuple[str, str]] = ()
-    #: Whether the children have more than one try.
+    #: Whether a retry by hand may repeat them.
     is_repeatable: bool = False
 
 
@@ -672,7 +672,7 @@ class QueueSize(NamedTuple):
     queued: int
     #: The items that have failed for good.
     failed: int
-    #: The space that those take with their tracebacks, estimated from a sample.
+    #: The space that those take with their tracebacks and the results that they need, estimated from a sample.
     failed_bytes: int
     #: The store's quota, if it has one.
     quota: int | None = None

@@ -25,7 +25,7 @@ pub use conflict::{Conflict, ConflictRole};
 pub use judge::{Judge, UnknownReason, Verdict};
 pub use models::counter::{Counter, CounterAction};
 pub use models::lock::{Lock, LockAction};
-pub use models::queue::{Queue, QueueAction};
+pub use models::queue::{FifoAction, Queue};
 pub use models::register::{Register, RegisterAction};
 pub use models::sequences::{SequenceKind, Sequences};
 pub use models::set::{Set, SetAction};

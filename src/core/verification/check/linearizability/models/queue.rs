@@ -7,7 +7,7 @@ use super::Interned;
 
 /// An operation on a queue, with its outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum QueueAction {
+pub enum FifoAction {
     /// The value was added at the end.
     Enqueue(ValueNumber),
     /// This value was removed from the front.
@@ -18,7 +18,7 @@ pub enum QueueAction {
     DequeueUnheard,
 }
 
-use QueueAction::{Dequeue, DequeueEmpty, DequeueUnheard, Enqueue};
+use FifoAction::{Dequeue, DequeueEmpty, DequeueUnheard, Enqueue};
 
 /// A queue, which is empty at first.
 #[derive(Clone, Debug, Default)]
@@ -33,9 +33,9 @@ impl Queue {
 }
 
 impl Model for Queue {
-    type Action = QueueAction;
+    type Action = FifoAction;
 
-    fn step(&mut self, state: StateNumber, action: QueueAction) -> Option<StateNumber> {
+    fn step(&mut self, state: StateNumber, action: FifoAction) -> Option<StateNumber> {
         let first = self.contents.content(state).first().copied();
         match action {
             Enqueue(value) => Some(self.contents.changed(state, |values| values.push(value))),
@@ -45,11 +45,11 @@ impl Model for Queue {
         }
     }
 
-    fn is_pure(&self, action: QueueAction) -> bool {
+    fn is_pure(&self, action: FifoAction) -> bool {
         action == DequeueEmpty
     }
 
-    fn forget(&self, action: QueueAction) -> Option<QueueAction> {
+    fn forget(&self, action: FifoAction) -> Option<FifoAction> {
         // Even a dequeue that found the queue empty becomes `DequeueUnheard`, because once its answer is
         // ignored, it may have removed a value.
         Some(if matches!(action, Enqueue(_)) { action } else { DequeueUnheard })
@@ -57,7 +57,7 @@ impl Model for Queue {
 
     /// Removes an enqueue if its outcome is unknown and no known dequeue returned its value. Such an enqueue
     /// cannot help to explain any answer.
-    fn prune(&self, operations: &mut Vec<Operation<QueueAction>>) {
+    fn prune(&self, operations: &mut Vec<Operation<FifoAction>>) {
         let taken = |operation: &Operation<_>| match operation.action {
             Dequeue(value) if operation.is_known() => Some(value),
             _ => None,
@@ -78,7 +78,7 @@ impl Model for Queue {
     ///
     /// Dequeues of unknown outcome are matched to values by deadline (see `take_away`). If the history is not
     /// linearizable with that matching, only the search can decide.
-    fn by_values(&self, operations: &[Operation<QueueAction>]) -> Option<bool> {
+    fn by_values(&self, operations: &[Operation<FifoAction>]) -> Option<bool> {
         let mut spans: BTreeMap<ValueNumber, ValueSpan> = BTreeMap::new();
         let mut perhaps = Vec::new();
         for operation in operations {
@@ -150,7 +150,7 @@ impl ValueSpan {
 ///
 /// The value with the earliest deadline gets the dequeue with the earliest call. Returns whether every
 /// missing value gets a dequeue before its deadline.
-fn take_away(spans: &mut [ValueSpan], operations: &[Operation<QueueAction>], perhaps: &[u32]) -> bool {
+fn take_away(spans: &mut [ValueSpan], operations: &[Operation<FifoAction>], perhaps: &[u32]) -> bool {
     // Each entry is `(call, end)`: a value that was enqueued before `call` must have left the queue before `end`.
     let mut after: Vec<(u32, u32)> = found_empty(operations).collect();
     after.extend(spans.iter().filter_map(|span| Some((span.enqueued.0, span.dequeued?.1))));
@@ -197,7 +197,7 @@ fn is_in_order(spans: &[ValueSpan]) -> bool {
 }
 
 /// Returns whether the queue may have been empty at some moment during each `DequeueEmpty` operation.
-fn empty_was_possible(spans: &[ValueSpan], operations: &[Operation<QueueAction>]) -> bool {
+fn empty_was_possible(spans: &[ValueSpan], operations: &[Operation<FifoAction>]) -> bool {
     let inside = spans.iter().map(|span| (span.put_in_before(), span.taken_out_after()));
     let mut inside: Vec<(u32, u32)> = inside.filter(|(from, to)| from < to).collect();
     inside.sort_unstable();
@@ -218,6 +218,6 @@ fn empty_was_possible(spans: &[ValueSpan], operations: &[Operation<QueueAction>]
 }
 
 /// Returns the call and the end of each dequeue that found the queue empty.
-fn found_empty(operations: &[Operation<QueueAction>]) -> impl Iterator<Item = (u32, u32)> {
+fn found_empty(operations: &[Operation<FifoAction>]) -> impl Iterator<Item = (u32, u32)> {
     operations.iter().filter(|it| it.action == DequeueEmpty && it.is_known()).map(|it| (it.call, it.end))
 }
