@@ -63,13 +63,19 @@ def encode_job(
     `depth` is the number of its ancestors. Raise `TypeError` or `ValueError` for an argument that cannot be stored.
     """
     jobs: list[JobReference] = []
+    arguments, has_tags = tagged_json(
+        {"args": [*args], "kwargs": kwargs}, functools.partial(_tag_argument, jobs)
+    )
+    head, tail = _around_arguments(task, line, enqueued, depth)
+    return b"".join((_TAGGED_JOB if has_tags else b"{", head, arguments[1:-1], tail)), jobs
+
+
+@functools.lru_cache(1)
+def _around_arguments(task: str, line: str | None, enqueued: float | None, depth: int) -> tuple[bytes, bytes]:
+    """Return the members of a call before its arguments, and those after them. They are the same in a batch."""
     head = {"task": task} if line is None else {"task": task, "line": line}
-    fields: dict[str, object] = {**head, "args": [*args], "kwargs": kwargs, "format": _FORMAT}
-    if depth:
-        fields["depth"] = depth
-    fields["enqueued"] = enqueued
-    job, has_tags = tagged_json(fields, functools.partial(_tag_argument, jobs))
-    return _TAGGED_JOB + job[1:] if has_tags else job, jobs
+    tail = {"format": _FORMAT, **({"depth": depth} if depth else {}), "enqueued": enqueued}
+    return tagged_json(head, _tag)[0][1:-1] + b", ", b", " + tagged_json(tail, _tag)[0][1:]
 
 
 def plain_call(call: bytes) -> dict[str, Any]:

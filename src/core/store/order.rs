@@ -17,6 +17,8 @@ pub(super) struct KeyOrder {
     /// The chunks, in key order. No chunk is empty.
     chunks: Vec<Vec<KeyId>>,
     len: usize,
+    /// The position after the latest insertion. It may be outdated.
+    hint: OrderPosition,
 }
 
 /// The position of a key: its chunk, and its offset in the chunk. The position after the last key is
@@ -44,7 +46,10 @@ impl KeyOrder {
     /// Adds a slot. Its key must not be present yet.
     pub(super) fn insert(&mut self, slots: &[KeyHistory], key_id: KeyId) {
         self.len += 1;
-        let (chunk, at) = self.position(slots, &slots[key_id as usize].key, false);
+        let key = &*slots[key_id as usize].key;
+        let (chunk, at) =
+            if self.is_at_hint(slots, key) { self.hint } else { self.position(slots, key, false) };
+        self.hint = (chunk, at + 1);
         if let Some(ids) = self.chunks.get_mut(chunk) {
             ids.insert(at, key_id);
             if ids.len() > CHUNK_MAX {
@@ -59,6 +64,14 @@ impl KeyOrder {
             Some(last) => last.push(key_id),
             None => self.chunks.push(vec![key_id]),
         }
+    }
+
+    /// Returns whether a key belongs right after the latest one, as in a batch of neighboring keys.
+    fn is_at_hint(&self, slots: &[KeyHistory], key: &[u8]) -> bool {
+        let (chunk, at) = self.hint;
+        let neighbors = self.chunks.get(chunk).and_then(|ids| ids.get(at.checked_sub(1)?..=at));
+        let key_of = |key_id: &KeyId| &*slots[*key_id as usize].key;
+        matches!(neighbors, Some([before, after]) if key_of(before) < key && key < key_of(after))
     }
 
     /// Removes these slots, if present. Slots that are adjacent in key order are removed together, so that deleting

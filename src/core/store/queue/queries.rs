@@ -22,8 +22,9 @@ use crate::store::work::TICKETS;
 /// An answer ends with the job at which it reaches this many jobs or bytes.
 const JOBS_MAX: usize = 1024;
 const BYTES_MAX: usize = 2 << 20;
-/// The number of failures from which the size of all is estimated.
-const SAMPLE: usize = 16;
+/// The size of all failures is estimated from so many after each of these digits.
+const SAMPLE: usize = 8;
+const SAMPLED_DIGITS: &[u8] = b"02468ace";
 
 struct Reader<'a> {
     batch: Batch<'a>,
@@ -256,9 +257,14 @@ impl Reader<'_> {
             (Home::LIVE.iter().map(|home| keys.count(home.prefix())).sum(), keys.count(FAILED))
         };
         let quota = self.batch.bounds.room.map(|room| room.quota);
-        // Ids are random, so the first ones are a fair sample.
-        let sample =
-            quota.map_or_default(|_| keys.scan(&Scan { limit: SAMPLE, ..Scan::under(FAILED, true) }));
+        // The ids of a batch begin alike, so the sample comes from several places.
+        let scan = |digit: u8| Scan {
+            start: [FAILED, &[digit]].concat().into(),
+            limit: SAMPLE,
+            ..Scan::under(FAILED, true)
+        };
+        let digits = SAMPLED_DIGITS.iter().filter(|_| quota.is_some() && failed > 0);
+        let sample: BTreeSet<Bytes> = digits.flat_map(|digit| keys.scan(&scan(*digit))).collect();
         let weight = |prefix: &[u8], name: &[u8]| {
             let key = keys.get(&[prefix, name].concat());
             key.map_or(0, |key| self.batch.weight(prefix.len() + name.len() + key.value.len()))

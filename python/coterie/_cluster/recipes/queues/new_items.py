@@ -33,10 +33,11 @@ def new_ids(count: int, key: str | None = None) -> list[str]:
         if key is None
         else hashlib.sha256(text("key", key).encode(errors="surrogatepass")).hexdigest()[:32]
     )
-    digits = os.urandom(16 * count).hex()
     if count == 1:
-        return [group + digits]
-    return sorted([group + digits[at : at + 32] for at in range(0, len(digits), 32)])
+        return [group + os.urandom(16).hex()]
+    # A store adds and deletes neighboring keys much faster. The rest of an id is still too long to be guessed.
+    start = group + os.urandom(2).hex()
+    return sorted([start + digits for digits in os.urandom(14 * count).hex(" ", 14).split()])
 
 
 def check_size(prefix: bytes, size: int) -> None:
