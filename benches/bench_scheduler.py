@@ -3,7 +3,8 @@
     python benches/bench_scheduler.py [--jobs 1000,1000000]
 
 The jobs are in lines of ten. Half of the lines belong to a paused task. Each request finishes one job and takes the next.
-Another client keeps writing while the first worker starts, and while one of the three members restarts.
+Another client keeps writing while the first worker starts, while one of the three members restarts, and while as many
+delayed jobs become due in another queue and get their first worker.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime, timedelta
 from statistics import median
 
 import psutil
@@ -87,6 +89,12 @@ def measure(tasks: Tasks, count: int, cluster: coterie.Cluster) -> None:
         cluster.restart(follower)
         time_takes(tasks)
         time.sleep(5)
+    delayed = Tasks("delayed", tasks.client)
+    due = datetime.now(UTC) + timedelta(seconds=1 + count / 20_000)
+    delayed.task(abs).options(at=due).enqueue_many(zip(range(count)))
+    with writing(tasks.client, "while delayed jobs become due"):
+        time.sleep(max(due.timestamp() - time.time(), 0) + 2 + count / 50_000)
+        time_takes(delayed)
 
 
 def time_takes(tasks: Tasks) -> list[float]:

@@ -59,6 +59,8 @@ pub struct Store {
     schedulers: BTreeMap<Box<[u8]>, Box<WorkScheduler>>,
     /// The queue whose scheduler already has the changes of the current command.
     scheduled_queue: Option<Bytes>,
+    /// A queue, and the paths of its keys that its scheduler may lack.
+    unindexed: Option<(Bytes, Vec<Bytes>)>,
     pub(super) woken: Vec<(CommandTicket, StoreAnswer)>,
     pub(super) watched: Vec<(WatchToken, StoreAnswer)>,
     /// The keys that the current command has changed.
@@ -97,6 +99,7 @@ impl Store {
             work: BTreeMap::new(),
             schedulers: BTreeMap::new(),
             scheduled_queue: None,
+            unindexed: None,
             woken: Vec::new(),
             watched: Vec::new(),
             changed_keys: Vec::new(),

@@ -6,6 +6,7 @@ mod callers;
 mod closing;
 mod formats;
 mod forming;
+mod indexes;
 mod named_secrets;
 mod outages;
 mod quota;
@@ -128,6 +129,7 @@ pub(super) struct MemberWork {
     quota: QuotaState,
     /// The time at which to write the pending lines of the audit trail.
     audit_at: Option<Instant>,
+    indexes: indexes::Indexes,
     /// The term and the leader that were last reported in a log message.
     leader: Option<(u64, NodeId)>,
 }
@@ -200,6 +202,7 @@ impl Driver {
             // some messages are safe to send only after other threads can see the new state of the leader's lease.
             clock::yield_to_ready_tasks().await;
             self.start_sync();
+            self.tend_indexes();
         }
         drop(running);
         self.end();
@@ -210,10 +213,11 @@ impl Driver {
 
     /// Returns the time at which the next round must run, even if no input arrives.
     fn next_alarm(&self) -> Instant {
-        let MemberWork { reads, closing, held, audit_at, .. } = &self.work;
+        let MemberWork { reads, closing, held, audit_at, indexes, .. } = &self.work;
         let closing = closing.as_ref().map(ClosingStage::next);
-        let of_store = (!self.work.background.has_store())
-            .then(|| reads.next_alarm().min(audit_at.unwrap_or(Instant::NEVER)));
+        let of_store = (!self.work.background.has_store()).then(|| {
+            [*audit_at, indexes.check_at].into_iter().flatten().fold(reads.next_alarm(), Instant::min)
+        });
         let optional =
             [closing, held[0].until, held[1].until, held[2].until, of_store, self.next_pause_check()];
         optional.into_iter().flatten().fold(self.executor.next_alarm(), Instant::min)

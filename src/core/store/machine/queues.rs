@@ -10,9 +10,10 @@ use crate::store::leases::LEASE_WEIGHT;
 use crate::store::queue::{self, Bounds, Changes, QueueKeys};
 use crate::store::scheduler::keys::{self, ITEM_PREFIXES, KeyKind, PREFIXES};
 use crate::store::versions::KeyHistory;
+use crate::store::work::TICKETS;
 use crate::store::{
     CommandOutcome, JOBS_FROM, KeyRange, QueueAction, QueueCommand, QueueKey, QueueQuery, RateLimit,
-    RateRoom, RateRule, Refusable, Scan, StoreCommand, StoreRefusal, StoredKey, WorkScheduler,
+    RateRoom, RateRule, Refusable, Scan, StoreCommand, StoreRefusal, StoredKey, Timestamp, WorkScheduler,
 };
 
 /// The prefix of the queues that clients open by name. Any other queue gets its index when it is first used.
@@ -20,6 +21,8 @@ const NAMED_QUEUES: &[u8] = b"coterie/queue/";
 /// The most keys and bytes that one command writes. That takes some ten milliseconds.
 const KEYS_MAX: usize = 8192;
 const BYTES_MAX: u64 = 16 << 20;
+/// The most delayed jobs that are indexed as due between two requests.
+const DUE_JOBS_MAX: usize = 1024;
 
 /// The keys of one queue.
 struct KeysOfQueue<'a> {
@@ -119,6 +122,7 @@ impl Store {
     fn apply_changes(&mut self, queue: &Bytes, changes: Changes) {
         let mut key = queue.to_vec();
         let mut deleted = Vec::new();
+        let mut unindexed = Vec::new();
         for (path, write) in changes.writes {
             key.truncate(queue.len());
             key.extend_from_slice(&path);
@@ -130,8 +134,10 @@ impl Store {
                     self.history.find(&key).filter(|id| !self.history.slot(*id).latest.is_deletion()),
                 );
             }
+            unindexed.extend(changes.are_unindexed.then_some(path));
         }
         self.delete_slots(&deleted);
+        self.unindexed = changes.are_unindexed.then(|| (queue.clone(), unindexed));
         self.scheduled_queue = (!self.changed_keys.is_empty()).then(|| queue.clone());
         for (key, (rate, cost)) in changes.turns {
             if let Ok((_, Some(state))) = self.decide_rate(&key, limit_of(&rate), cost) {
@@ -172,12 +178,43 @@ impl Store {
 
     // The indexes
 
+    /// Returns whether any queue has an index.
+    pub fn has_queues(&self) -> bool {
+        !self.schedulers.is_empty()
+    }
+
+    /// Indexes the jobs that the last command of a queue has added. Otherwise, the next use of an index does that.
+    pub fn index_new_jobs(&mut self) {
+        let Some((queue, mut paths)) = self.unindexed.take() else { return };
+        // An item that comes after its ticket is placed only once.
+        let items = paths.partition_point(|path| !path.starts_with(TICKETS));
+        paths.rotate_left(items);
+        self.with_scheduler(&queue, |store, index| {
+            let mut key = queue.to_vec();
+            for path in paths {
+                key.truncate(queue.len());
+                key.extend_from_slice(&path);
+                index.update(&path, store.history.get(&key).and_then(queue_key));
+            }
+        });
+    }
+
+    /// Indexes some of the jobs whose delays have ended by a time, and returns whether more are left. No answer changes.
+    pub fn index_due_jobs(&mut self, now: Timestamp) -> bool {
+        let mut left = DUE_JOBS_MAX;
+        for scheduler in self.schedulers.values_mut() {
+            left -= scheduler.approach_time(now.0, left);
+        }
+        left == 0
+    }
+
     /// Calls a function with the scheduler of a queue. The function must not commit.
     pub(super) fn with_scheduler<T>(
         &mut self,
         queue: &[u8],
         function: impl FnOnce(&mut Self, &mut WorkScheduler) -> T,
     ) -> T {
+        self.index_new_jobs();
         let known = self.schedulers.remove_entry(queue);
         let (queue, mut scheduler) =
             known.unwrap_or_else(|| (queue.into(), self.new_scheduler(queue).into()));

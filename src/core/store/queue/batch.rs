@@ -126,6 +126,8 @@ pub(in crate::store) struct Changes {
     pub(in crate::store) turns: BTreeMap<Bytes, (RateRule, u64)>,
     /// The turns to give back, each with its age.
     pub(in crate::store) refunds: Vec<(RateRule, Duration)>,
+    /// Whether the index lacks the writes, so that the caller must pass them on before its next use.
+    pub(in crate::store) are_unindexed: bool,
 }
 
 /// A command in progress. It keeps the index up to date with its writes.
@@ -265,7 +267,9 @@ impl<'a> Batch<'a> {
         let revision = self.bounds.revision;
         let (created, version) = origin.unwrap_or((revision, 0));
         let key = value.map(|value| StoredKey { value, created, revision, version: version + 1 });
-        self.index.update(path, key.as_ref().map(StoredKey::for_index));
+        if !self.changes.are_unindexed {
+            self.index.update(path, key.as_ref().map(StoredKey::for_index));
+        }
         self.changes.writes.insert(Bytes::copy_from_slice(path), Write { key, ttl, origin });
     }
 

@@ -79,6 +79,9 @@ use job::Job;
 /// The lifetime of the guard key. It must exceed the time by which a copy can be behind.
 const GUARD_TTL: Duration = Duration::from_secs(600);
 
+/// From this many new jobs on, it pays to answer first, and to index them afterward.
+const UNINDEXED_MIN: usize = 16;
+
 /// A command in progress.
 struct QueueMachine<'a> {
     batch: Batch<'a>,
@@ -97,7 +100,8 @@ struct OverBudget;
 
 type Step<T = ()> = Result<T, OverBudget>;
 
-/// Runs a [valid](QueueCommand::is_valid) command. The index then shows the keys as they will be after the writes.
+/// Runs a [valid](QueueCommand::is_valid) command. The index then shows the keys as they will be after the writes,
+/// unless those [are unindexed](Changes::are_unindexed).
 pub(super) fn run(
     command: &QueueCommand,
     keys: &dyn QueueKeys,
@@ -120,6 +124,7 @@ pub(super) fn run(
         first_graph: OnceCell::new(),
         reply: QueueReply::default(),
     };
+    machine.batch.changes.are_unindexed = !bounds.is_optimistic && machine.needs_no_index(&command.action);
     machine.reply.is_unfinished = machine.act(&command.action).is_err();
     if machine.is_guarded && !bounds.refuses_puts && !queue_mutant!(machine, GuardIsNotCompared) {
         machine.batch.depend_on(GUARD);
@@ -197,6 +202,14 @@ impl QueueMachine<'_> {
         }
         self.continue_cascades()?;
         self.take.map_or(Ok(()), |take| self.take_jobs(take))
+    }
+
+    /// Returns whether a command only adds many jobs, and no later step of it asks the index about an earlier one.
+    fn needs_no_index(&self, action: &QueueAction) -> bool {
+        let QueueAction::Enqueue(Enqueue { jobs, parent: None, .. }) = action else { return false };
+        let is_independent =
+            |job: &NewJob| job.needs.is_empty() && job::group_of(job.id.as_bytes()).is_none();
+        jobs.len() >= UNINDEXED_MIN && self.has_ample_room() && jobs.iter().all(is_independent)
     }
 
     /// Deals with the parts of a command in order, and counts them.

@@ -120,6 +120,12 @@ impl QueueMachine<'_> {
         self.batch.room().is_some_and(|room| room.free < self.reserve(room) as i64)
     }
 
+    /// Returns whether no command can reach the reserve.
+    pub(super) fn has_ample_room(&self) -> bool {
+        let needed = |room| self.reserve(room).max(room.quota / LAST_PART) + 2 * self.batch.bounds.bytes_max;
+        self.batch.room().is_none_or(|room| u64::try_from(room.free).is_ok_and(|free| free >= needed(room)))
+    }
+
     fn reserve(&self, room: Room) -> u64 {
         (u128::from(room.quota) * u128::from(self.retention.reserve.min(1_000_000)) / 1_000_000) as u64
     }

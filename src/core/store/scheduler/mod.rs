@@ -28,6 +28,7 @@
 
 mod cascades;
 mod choice;
+mod clock;
 mod graph;
 pub(super) mod keys;
 mod limits;
@@ -97,6 +98,8 @@ pub struct WorkScheduler {
 
     // The rest is derived from the above and from `now`.
     now: Time,
+    /// If the index has only partly reached that time: the last path that has.
+    last_moved: Option<Path>,
     /// The size of the values of all items and failures.
     bytes: u64,
     limits: Limits,
@@ -362,31 +365,13 @@ impl WorkScheduler {
         }
     }
 
-    /// Moves the index to another time. That may be an earlier one, because the clocks of consumers differ.
-    pub(super) fn set_time(&mut self, now: Time) {
-        let (earlier, later) = (self.now.min(now), self.now.max(now));
-        let crossed = self.timed_after(earlier).take_while(|(due, _)| *due <= later);
-        let paths: BTreeSet<Path> = crossed.map(|(_, path)| path.clone()).collect();
-        for path in &paths {
-            self.change_line(path, false);
-        }
-        self.now = now;
-        for path in &paths {
-            self.change_line(path, true);
-        }
-    }
-
-    fn timed_after(&self, time: Time) -> impl Iterator<Item = &(Time, Path)> {
-        time.checked_add(1).into_iter().flat_map(|start| self.timed.range((start, Path::default())..))
-    }
-
     fn is_running(&self, item: &Item) -> bool {
         item.consumer.as_ref().is_some_and(|id| self.consumers.contains(id))
     }
 
     /// Returns the line that an item is in now. After a try, it stays there, unless it must wait for other jobs again.
-    fn line_of<'a>(&self, item: &'a Item) -> Option<&'a str> {
-        item.line.as_deref().filter(|_| match item.condition(self.now) {
+    fn line_of<'a>(&self, path: &Path, item: &'a Item) -> Option<&'a str> {
+        item.line.as_deref().filter(|_| match item.condition(self.time_of(path)) {
             Condition::Free => true,
             Condition::Blocked if self.has_cascades => self.is_running(item),
             Condition::Blocked | Condition::Chore => item.tries > 0,
@@ -396,7 +381,7 @@ impl WorkScheduler {
     /// Adds an item to its line and to the index, or removes it from both. Another item may become first by that.
     fn change_line(&mut self, path: &Path, is_added: bool) {
         let item = &self.items[path];
-        let Some(name) = self.line_of(item).map(Box::<str>::from) else {
+        let Some(name) = self.line_of(path, item).map(Box::<str>::from) else {
             return self.index(path, is_added);
         };
         let first_due = self.ticket_of(path).map_or(0, |ticket| ticket.first_due);
@@ -435,8 +420,8 @@ impl WorkScheduler {
     fn index(&mut self, path: &Path, is_added: bool) {
         let item = &self.items[path];
         let is_running = self.is_running(item);
-        let is_first = self.line_of(item).is_none_or(|line| self.lines[line].first() == Some(path));
-        let (condition, expires) = (item.condition(self.now), item.expires());
+        let is_first = self.line_of(path, item).is_none_or(|line| self.lines[line].first() == Some(path));
+        let (condition, expires) = (item.condition(self.time_of(path)), item.expires());
         let ticket = self.ticket_of(path);
         let is_refused = ticket.is_some_and(|ticket| ticket.refusal_of(item).is_some());
         let first_due = ticket.map_or(0, |ticket| ticket.first_due);
@@ -452,7 +437,7 @@ impl WorkScheduler {
         for time in [Some(due).filter(|due| *due > 0 && !is_running), expires].into_iter().flatten() {
             toggle(&mut self.timed, (time, path.clone()), is_added);
         }
-        let is_delayed = due > self.now;
+        let is_delayed = due > self.time_of(path);
         // In a full store, a consumer reserves an item by a delay, so in format 11 a chore that has had a try obeys it.
         let is_reserved = is_delayed && item.tries > 0 && !self.has_cascades;
         let (has_returned, generation) = (item.has_returned(), item.generation);

@@ -63,7 +63,7 @@ impl WorkScheduler {
         self.is_running(item)
             || (item.condition(self.now) == Condition::Free
                 && item.due <= self.now.saturating_add(delay_max)
-                && self.line_of(item).is_none_or(|line| self.lines[line].first() == Some(path))
+                && self.line_of(path, item).is_none_or(|line| self.lines[line].first() == Some(path))
                 && !self.is_paused(&item.task)
                 && self.has_worker(&item.task))
     }
