@@ -66,14 +66,15 @@ def check_cluster(directory: Path, written, logins=5) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", range(1, 12))
+@pytest.mark.parametrize("version", range(1, 13))
 def test_a_cluster_of_each_format_opens_whole_with_one_member_down(tmp_path, version):
     check_cluster(tmp_path, unpack(f"format-{version}", tmp_path), 2 if version >= 10 else 5)
 
 
 @pytest.mark.slow
-def test_the_jobs_that_format_11_has_scheduled_keep_their_states(tmp_path):
-    unpack("format-11", tmp_path)
+@pytest.mark.parametrize("version", [11, 12])
+def test_the_jobs_that_members_have_scheduled_keep_their_states(tmp_path, version):
+    unpack(f"format-{version}", tmp_path)
     target = tmp_path / "restored"
     assert main(["backup", str(tmp_path / "n0"), str(tmp_path / "backup"), "--accept-loss"]) == 0
     assert main(["restore", str(tmp_path / "backup"), "--data-dir", str(target), "--name", "a"]) == 0
@@ -94,7 +95,7 @@ def test_the_members_of_a_release_are_all_stopped_and_replaced(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", range(1, 12))
+@pytest.mark.parametrize("version", range(1, 13))
 def test_a_directory_of_each_format_can_be_backed_up_and_restored(tmp_path, version):
     written = unpack(f"format-{version}", tmp_path)
     target = tmp_path / "restored"
