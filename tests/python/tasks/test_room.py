@@ -177,6 +177,8 @@ def test_a_handler_that_found_no_room_runs_when_there_is_some(tasks):
     job = ship.enqueue("A1")
     tasks.drain()
     assert (job.status(), refunds) == ("failed", [])
+    with pytest.raises(coterie.QuotaError):
+        job.retry()
     make_room(tasks.client)
     eventually(lambda: tasks.drain() or refunds)
     assert refunds == [["A1"]]

@@ -54,4 +54,4 @@ def test_the_runs_of_these_seeds_are_known():
         digest.update(repr((log, world.actors, world.now)).encode())
 
     test()
-    assert digest.hexdigest()[:16] == "11e41e1202f11c5e"
+    assert digest.hexdigest()[:16] == "c48542713e1364f8"

@@ -48,7 +48,7 @@ pub(super) struct World {
     pub(super) lost: Vec<Try>,
     /// Whether clients may stop in the middle of a cascade.
     pub(super) has_faults: bool,
-    /// Whether only jobs fill the store, and only as far as they may. A retry adds pending handlers even without room.
+    /// Whether only jobs fill the store, and only as far as they may. The cascade of a retry adds handlers even without room.
     pub(super) has_room_for_locks: bool,
     /// The handlers' jobs that the twin does not have yet, each with its failure.
     handlers: Vec<(JobSpec, String)>,
@@ -163,11 +163,12 @@ impl World {
         let reply = loop {
             attempts.next().expect("a command ends");
             let reply = self.send(client, action.clone()).expect("it is never refused");
-            assert_eq!(reply.refusal, None);
-            let adds_handler = reply.notices.iter().any(|notice| notice.task == HANDLER);
+            assert!(reply.refusal.is_none() || matches!(action, QueueAction::Retry { .. }));
+            // The handler of the retried job itself comes first, and has room.
+            let adds_handler = reply.notices.iter().skip(1).any(|notice| notice.task == HANDLER);
             self.has_room_for_locks &= !(adds_handler && matches!(action, QueueAction::Retry { .. }));
             self.note_notices(&reply);
-            if reply.handled > 0 || !reply.is_unfinished {
+            if reply.handled > 0 || !reply.is_unfinished || reply.refusal.is_some() {
                 break reply;
             }
         };

@@ -472,7 +472,7 @@ pub enum NoticeKind {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Wire, Dataclass)]
 #[python(module = "coterie._cluster.recipes.queues.messages")]
 pub enum QueueRefusal {
-    /// The store is too full for the next job.
+    /// The store is too full for the next job, or for the pending handler of a failure that is to be retried.
     #[tag(1)]
     NoRoom {
         /// The store's quota.

@@ -153,7 +153,7 @@ impl QueueMachine<'_> {
         self.batch.peek(&path).map(|ticket| (path, ticket.value))
     }
 
-    fn no_room(&self) -> QueueRefusal {
+    pub(super) fn no_room(&self) -> QueueRefusal {
         QueueRefusal::NoRoom { quota: self.batch.room().map_or(0, |room| room.quota) }
     }
 

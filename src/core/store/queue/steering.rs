@@ -49,6 +49,10 @@ impl QueueMachine<'_> {
             && job.home == Home::Failed
         {
             self.require_index_for(&job);
+            if self.due_handler(&job).is_some_and(|handler| !self.has_room_for_handler(&handler)) {
+                self.reply.refusal = Some(self.no_room());
+                return Ok(());
+            }
             self.revive(*job)?;
             self.reply.changed = 1;
         }
@@ -111,20 +115,25 @@ impl QueueMachine<'_> {
         self.delete(&note)
     }
 
-    /// Adds the handler of a failure that is about to go, even without room. The failure frees about as much.
+    /// Adds the handler of a failure that is about to go, even without room.
     fn add_pending_handler(&mut self, failure: &Job) -> Step {
-        let note = keys::note(&failure.name, Note::Handler);
-        let Some(key) = (!failure.task.is_empty()).then(|| self.batch.get(&note)).flatten() else {
-            return Ok(());
-        };
-        if key.value == HANDLER_DUE || self.has_handler(&failure.task) == Some(true) {
-            let mut handler = self.pending_handler(failure);
+        if let Some(mut handler) = self.due_handler(failure) {
             self.begin_step(handler.call.len())?;
             self.add(&mut handler);
             self.notify(NoticeKind::Added, &handler, String::new());
         }
-        self.batch.delete(&note);
+        if !failure.task.is_empty() && self.batch.note(&failure.name, Note::Handler, Binding).is_some() {
+            self.batch.delete(&keys::note(&failure.name, Note::Handler));
+        }
         Ok(())
+    }
+
+    /// Returns the job of a failure's handler, if that is pending and is known to exist.
+    fn due_handler(&self, failure: &Job) -> Option<Job> {
+        let note =
+            (!failure.task.is_empty()).then(|| self.batch.note(&failure.name, Note::Handler, Binding))??;
+        (note == HANDLER_DUE || self.has_handler(&failure.task) == Some(true))
+            .then(|| self.pending_handler(failure))
     }
 
     // The others

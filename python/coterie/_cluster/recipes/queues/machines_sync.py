@@ -72,7 +72,7 @@ class QueueMachine:
         reply, revision = self.send(action)
         total = reply
         handled = 0
-        while reply.is_unfinished:
+        while reply.is_unfinished and reply.refusal is None:
             handled += reply.handled
             action = _rest_of(action, reply.handled)
             reply, revision = self.send(action)

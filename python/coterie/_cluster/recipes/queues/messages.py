@@ -440,7 +440,7 @@ class Notice(NamedTuple):
 
 
 class NoRoom(NamedTuple):
-    """The store is too full for the next job."""
+    """The store is too full for the next job, or for the pending handler of a failure that is to be retried."""
 
     #: The store's quota.
     quota: int

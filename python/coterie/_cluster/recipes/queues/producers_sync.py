@@ -64,6 +64,8 @@ class Producer:
             for action in actions:
                 reply, revision = machine.change(action)
                 announce(self.siblings, revision)
+                if isinstance(reply.refusal, NoRoom):
+                    raise error_of(reply.refusal, reply.free or 0)
                 replies.append(reply)
         return replies
 
