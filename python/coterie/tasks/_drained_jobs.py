@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import bisect
 import itertools
 from queue import Empty
 
@@ -16,8 +17,8 @@ from coterie.tasks._tested_jobs import is_testing, tested_items
 
 #: A list of at least this many jobs is not read again for each job, because that would take quadratic time.
 REREAD_MAX = 100
-# The most jobs among which one take chooses, for the same reason. Older groups of so many go before younger ones.
-_CHOICE_MAX = 512
+# A take names so many jobs at first, for the same reason, and at most so many.
+_CHOICE_MIN, _CHOICE_MAX = 128, 1 << 15
 
 
 class AllJobs:
@@ -47,20 +48,47 @@ class AllJobs:
 class TestedJobs(AllJobs):
     """The jobs that this process has enqueued in tests. The others belong to the real site."""
 
+    def __init__(self, store: JobStore, *, ignores_rates: bool) -> None:
+        super().__init__(store, ignores_rates=ignores_rates)
+        self._ids = tested_items[store.prefix]
+        # The jobs by priority and age. None comes before an earlier job of its line.
+        self._order: list[tuple[int, int, str]] = []
+        self._known: set[str] = set()
+        self._line_priorities: dict[str, int] = {}
+        self._numbers = itertools.count()
+
     def take(self) -> WorkItem | None:
         consumer = consumer_of(self.queue)
-        ids = tested_items[self.store.prefix]
-        start = 0
+        self._add_new_jobs()
+        end = _CHOICE_MIN
         while True:
-            choice = [*itertools.islice(ids, start, start + _CHOICE_MAX)]
-            claims, _, absent = consumer.take(1, owner(), choice)
+            choice = self._order[max(end - _CHOICE_MAX, 0) : end]
+            claims, _, absent = consumer.take(1, owner(), [id for _, _, id in choice])
             for id in absent:
-                ids.pop(id, None)
+                self._ids.pop(id, None)
+                self._known.discard(id)
+            self._order[max(end - _CHOICE_MAX, 0) : end] = [job for job in choice if job[2] in self._known]
             if claims:
                 return WorkItem(consumer, claims[0])
             # A take may also have added the handlers of failures.
-            if (start := start + len(choice) - len(absent)) >= len(ids):
+            if self._add_new_jobs() or absent:
+                continue
+            if end >= len(self._order):
                 return None
+            end += min(end, _CHOICE_MAX)
+
+    def _add_new_jobs(self) -> bool:
+        """Sort in the jobs that were enqueued since the last call, and return whether there are any."""
+        new = [*itertools.takewhile(lambda id: id not in self._known, reversed(self._ids))][::-1]
+        self._known.update(new)
+        for id, job in zip(new, self.store.read_details(new), strict=True):
+            priority = job.priority
+            if job.line is not None:
+                priority = self._line_priorities[job.line] = max(
+                    priority, self._line_priorities.get(job.line, priority)
+                )
+            bisect.insort(self._order, (priority, next(self._numbers), id))
+        return bool(new)
 
     def count(self) -> int:
         return len(self.read_waiting())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import atexit
+import collections
 import contextlib
 import contextvars
 import functools
@@ -30,6 +31,8 @@ from coterie.tasks._tries import Try
 # A drain counts as endless after this many tries that enqueue a job or postpone their own, apart from those of the jobs
 # that it began with. That is twice as many as a job may have arguments.
 _TRIES_MAX = 20_000
+# A job is left in a full store after it has run again so often, while no new try has begun.
+_REPEATS_MAX = 20
 
 
 class _TimeIsUp(BaseException):
@@ -46,6 +49,9 @@ class Drain:
         # The jobs that cannot start in this process.
         self._stuck: set[str] = set()
         self._tries_left = _TRIES_MAX
+        # The tries that have begun, and how often each has been repeated since the last new one.
+        self._begun: set[tuple[str, int]] = set()
+        self._repeats = collections.Counter[str]()
         self._delayed: list[tuple[JobDetails, JobStore]] = []
 
     def run(self) -> None:
@@ -112,10 +118,19 @@ class Drain:
 
     def _run_one(self, store: JobStore, scope: LocalScope, current: Try) -> Outcome:
         outcome = scope.run_try(store, current, lambda: None)
+        job = current.attempt.job
+        if (key := (job, current.attempt.number)) in self._begun and not outcome.forgets_children:
+            self._repeats[job] += 1
+        else:
+            self._begun.add(key)
+            self._repeats.clear()
         if outcome.kind in ("unknown", "not started"):
-            self._stuck.add(current.attempt.job)
+            self._stuck.add(job)
         self._tries_left -= outcome.kind == "postponed" or scope.has_enqueued
         return outcome
+
+    def _is_stuck(self, job: str) -> bool:
+        return job in self._stuck or self._repeats[job] >= _REPEATS_MAX
 
     def _end_next_delay(self, sources: Sequence[AllJobs]) -> bool:
         """Make the job with the earliest time due, and return whether there was one."""
@@ -127,7 +142,7 @@ class Drain:
                 for job in source.read_waiting()
                 if job.due
                 and not job.consumer
-                and job.id not in self._stuck
+                and not self._is_stuck(job.id)
                 and job.task not in paused[source]
             ]
             self._delayed.sort(key=lambda each: (each[0].due, each[0].created, each[0].id), reverse=True)

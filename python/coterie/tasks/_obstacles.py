@@ -30,6 +30,8 @@ class Obstacles:
         # For each reason why jobs cannot start: when it first occurred, and when it was last logged.
         self._obstacles: dict[str, tuple[float, float]] = {}
         self._last_return = 0.0
+        # Since when children have found no room, while no job was done.
+        self._full_since = inf
         # For each task and each of the scheduler's reasons, when it was last logged.
         self._logged: dict[tuple[str, str], float] = {}
 
@@ -52,6 +54,15 @@ class Obstacles:
                     task,
                     "the key of their rate limit" if rule is None else repr(rule.key.decode()),
                 )
+
+    def delay_for_room(self) -> float:
+        """Return the delay of a job whose child has found no room. It grows while no job frees any."""
+        self._full_since = min(self._full_since, now := time.monotonic())
+        return min(max((now - self._full_since) / 2, _WAIT_MIN), _WAIT_MAX)
+
+    def note_progress(self) -> None:
+        """Note that a job is done."""
+        self._full_since = inf
 
     def delay_for(self, outcome: Outcome, job: str) -> float:
         """Log why a job cannot start, and return its delay."""

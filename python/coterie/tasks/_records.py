@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 STATUSES: tuple[JobStatus, ...] = "waiting", "running", "done", "failed", "canceled"
 #: The latest time that can be shown, in seconds since 1970. In some time zones, the year 9999 ends a day later.
 TIME_MAX = datetime(9999, 12, 31, tzinfo=UTC).timestamp()
+_EPOCH = datetime.fromtimestamp(0, UTC)
 
 
 class JobInfo(NamedTuple):
@@ -180,7 +181,12 @@ def last_try_of(job: JobDetails) -> dict[str, Any]:
 
 def failures_of(store: JobStore) -> list[Failure]:
     """Return the failed jobs of a store, oldest first."""
-    return [failure_of(store, job) for job in store.producer().machine.read_all(["failed"])]
+    failures = [
+        (job.created, failure_of(store, job)) for job in store.producer().machine.read_all(["failed"])
+    ]
+    # A job fails in the same write as its dependents, which are younger.
+    failures.sort(key=lambda each: (each[0], each[1].enqueued_at or _EPOCH))
+    return [failure for _, failure in failures]
 
 
 def info_of(store: JobStore, job: JobDetails) -> JobInfo:

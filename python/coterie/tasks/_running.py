@@ -113,6 +113,8 @@ class Outcome(NamedTuple):
     returned: str = ""
     #: Whether the function has raised `Postpone`, so that its next run enqueues its children again.
     forgets_children: bool = False
+    #: Whether the job runs again because a child has found no room.
+    lacks_room: bool = False
 
 
 #: The outcome of a try whose worker was lost. Another worker learns of it when it is offered the job.
@@ -436,7 +438,7 @@ def _outcome_of_error(run: Run, stage: Stage, error: BaseException) -> Outcome:
         return outcome_of("given up", run.violation)
     if stage != "given up" and (delay := postponement(error)) is not None:
         if lacks_room(error):
-            return Outcome("postponed", described(error), delay=delay)
+            return Outcome("postponed", described(error), delay=delay, lacks_room=True)
         return Outcome("postponed", delay=delay, forgets_children=True)
     return outcome_of("given up" if is_final(error) else stage, error)
 

@@ -181,6 +181,9 @@ class Settler:
 
     def _note_reply(self, reply: QueueReply) -> None:
         self._store.note_reply(reply)
+        if reply.notices and reply.kept_bytes:  # no try of those jobs has made room for their records
+            with contextlib.suppress(CoterieError):  # the next eviction deletes more
+                self._store.make_room(0)
         for notice in reply.notices:
             if notice.kind == "lost" and notice.job not in self.running:
                 self.emit(notice.job, notice.task or "job", notice.tries, LOST_WORKER, None)
@@ -246,6 +249,10 @@ class Settler:
     def _delay_after(self, current: Try, outcome: Outcome) -> float:
         if outcome.kind in ("unknown", "not started"):
             return self._obstacles.delay_for(outcome, self._store.public_id(current.attempt.job))
+        if outcome.kind == "done":
+            self._obstacles.note_progress()
+        elif outcome.lacks_room:
+            return self._obstacles.delay_for_room()
         if outcome.kind != "failed" or self._skips_delays:
             return outcome.delay
         delay = self._store.retry_delay(current.task, current.attempt.number)

@@ -410,8 +410,14 @@ class JobStore:
         if self.forward is not None:
             return list(self.forward("change", *actions))
         replies = self.producer().change(*actions)
-        for reply in replies:
-            self.note_reply(reply)
+        for action, reply in zip(actions, replies, strict=True):
+            # Whoever cancels a job knows why its dependents are canceled.
+            notices = [
+                notice
+                for notice in reply.notices
+                if notice.kind != "canceled" or not isinstance(action, Cancel)
+            ]
+            self.note_reply(reply._replace(notices=notices))
         return replies
 
     def ask(self, query: QueueQuery) -> Any:
@@ -450,9 +456,7 @@ class JobStore:
         """Cancel a job and its relatives, and return whether it is canceled."""
         if self.forward is not None:
             return bool(self.forward("cancel", job, running))
-        [reply] = self.producer().change(Cancel(job, running))
-        # The caller knows why the dependents are canceled.
-        self.note_reply(reply._replace(notices=[each for each in reply.notices if each.kind != "canceled"]))
+        [reply] = self.change(Cancel(job, running))
         self.make_room(0)
         return bool(reply.changed)
 

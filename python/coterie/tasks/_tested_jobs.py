@@ -30,8 +30,9 @@ def _is_pytest_running() -> bool:
     return "pytest" in sys.modules and ("PYTEST_VERSION" in os.environ or "PYTEST_CURRENT_TEST" in os.environ)
 
 
-def _remember_if_tested(prefix: bytes, ids: Sequence[str]) -> None:
-    if is_testing():
+def _remember_if_tested(prefix: bytes, ids: Sequence[str], cause: str) -> None:
+    # Any command may add the handler of another process's job.
+    if is_testing() and (not cause or cause in tested_items[prefix]):
         tested_items[prefix].update(dict.fromkeys(ids))
 
 

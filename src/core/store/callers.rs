@@ -254,9 +254,11 @@ impl Store {
             | StoreCommand::ReturnItem { queue, .. }
             | StoreCommand::HeldItems { queue, .. }
             | StoreCommand::AddItems { queue, .. }
-            | StoreCommand::Queue { queue, .. }
             | StoreCommand::ExchangeItems { queue, .. } => {
                 check_change(user, &KeyRange::prefix(queue.clone()), true)
+            }
+            StoreCommand::Queue { queue, command } => {
+                check_change(user, &KeyRange::prefix(queue.clone()), !command.action.only_adds())
             }
             StoreCommand::TimeToLive(key) => check_reading(user, &KeyRange::One(key.clone())),
             // The decision tells something of the key's value, so it needs the right to read, too.

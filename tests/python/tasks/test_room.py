@@ -9,7 +9,9 @@ import pytest
 
 import coterie
 from coterie.tasks import Fail, Tasks, current_job
+from coterie.tasks._schedules import Scheduler
 from support.cluster.quota import fill_store, make_room
+from support.cluster.runners import run_in_client
 from support.tasks.graphs import key_of, keys_left
 from support.waiting import TIMEOUT, eventually
 
@@ -154,6 +156,39 @@ def test_a_child_without_room_costs_its_parent_no_try(tasks):
     job = parent.enqueue()
     tasks.drain()
     assert (job.result(timeout=0), tries) == (10_000, [1] * 4)
+
+
+def test_a_drain_leaves_a_job_whose_result_never_fits(tasks):
+    large = tasks.task(lambda: "x" * 100_000, name="large").enqueue()
+    job = tasks.task(len).enqueue(large)
+    fill_store(tasks.client.kv)
+    tasks.drain()
+    assert (job.status(), large.status(), large.info().tries) == ("waiting", "waiting", 0)
+
+
+def test_a_store_that_accepts_no_writes_starts_no_job_that_has_dependents(tasks, monkeypatch):
+    run_in_client(monkeypatch)
+    runs = []
+    run = tasks.task(lambda name: runs.append(name) or name, name="run")
+    last = run.enqueue(run.enqueue("needed"))
+    run.enqueue("alone")
+    fill_store(tasks.client.kv)
+    tasks.drain()
+    assert runs == ["alone"]
+    make_room(tasks.client)
+    eventually(lambda: tasks.drain() or last.status() == "done")
+    assert runs == ["alone", "needed", "needed"]
+
+
+def test_a_periodic_task_gets_its_job_beside_a_full_backlog(tasks):
+    runs = tasks.task(lambda: None, name="clean up", every=3600)
+    later = tasks.task(len).options(delay=3600)
+    for size in (20_000, 100):
+        with contextlib.suppress(coterie.QuotaError):
+            while True:
+                later.enqueue("x" * size)
+    Scheduler(tasks._store).enqueue_due()
+    assert len(tasks.jobs(task=runs)) == 1
 
 
 def test_a_job_with_one_try_fails_if_its_child_finds_no_room(tasks):

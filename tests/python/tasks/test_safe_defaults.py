@@ -10,6 +10,7 @@ import pytest
 
 import coterie
 from coterie.tasks import Tasks
+from coterie.tasks._tested_jobs import tested_items
 from support.programs import output_of
 from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
 from support.waiting import TIMEOUT, eventually
@@ -68,6 +69,51 @@ def test_a_drain_in_a_test_leaves_the_jobs_of_other_processes(shop, runner, clie
     real = shop.enqueue("note", "customer")
     output_of("-m", runner, cwd=shop.directory, env={"COTERIE_URL": shop.member.url})
     assert (shop.read(), real.status()) == ("test\n", "waiting")
+
+
+@pytest.fixture
+def real(tmp_path):
+    """Tasks on a store that other processes may use."""
+    with coterie.connect(f"local:{tmp_path}", timeout=30) as client:
+        yield Tasks("shop", client, tries=1)
+
+
+def disown_jobs(tasks):
+    tested_items[tasks._store.prefix].clear()
+
+
+def test_the_jobs_of_other_processes_hold_no_line_or_slot_in_a_drain(real):
+    book = real.task(abs, concurrency=1).options(line="ann")
+    book.enqueue_many([(1,), (2,)])
+    disown_jobs(real)
+    jobs = book.enqueue_many([(-3,), (-4,)])
+    with real._store.worker_queue() as worker, worker.get(timeout=0):
+        real.drain()
+    assert ([job.result(timeout=0) for job in jobs], real.queue.qsize()) == ([3, 4], 1)
+
+
+def test_a_drain_runs_only_the_handlers_of_the_jobs_of_tests(real):
+    handled = []
+    divide = real.task(divmod)
+    failed = divide.enqueue(1, 0)
+    real.drain()
+    divide.enqueue(failed, 2)  # it fails while no worker knows whether it has a handler
+    disown_jobs(real)
+    divide.on_failure(lambda failure: handled.append(failure.args))
+    divide.enqueue(3, 0)
+    real.drain()
+    assert (handled, real.counts()["divmod.on_failure"].waiting) == ([[3, 0]], 1)
+
+
+def test_a_drain_keeps_the_priorities_and_lines_of_many_jobs(real):
+    order = []
+    send = real.task(lambda name: order.append(name), name="send")  # noqa: PLW0108 - the built-in has no signature
+    send.enqueue_many(zip(range(200)))
+    send.options(line="ann").enqueue("first")
+    send.options(line="ann", priority=-1).enqueue("second")
+    send.options(priority=-1).enqueue("urgent")
+    real.drain()
+    assert order == ["urgent", *range(200), "first", "second"]
 
 
 def test_a_drain_takes_the_jobs_of_a_test_that_clears_the_environment(tmp_path):

@@ -10,6 +10,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 import coterie
+from coterie._cluster.recipes.queues.messages import Enqueue, NewJob, Release, Settle
 from coterie.tasks import Fail, Postpone, Tasks, current_job
 from coterie.tasks._running import Outcome
 from coterie.tasks._settling import Settler
@@ -56,6 +57,36 @@ def test_fail_ends_a_job_at_once_and_its_handler_gets_the_failure(tasks, same, e
     assert (failure.args, len(failure.kwargs["text"]), failure.tries) == ([argument, (2,)], padding, 1)
     assert "declined" in failure.traceback
     assert before <= failure.enqueued_at <= failure.failed_at <= datetime.now(UTC)
+
+
+def test_the_failures_and_handlers_of_a_cascade_keep_their_order(tasks):
+    handled = []
+    step = tasks.task(lambda number, _: 1 / number, name="step", tries=1)
+    step.on_failure(lambda failure: handled.append(failure.args[0]))
+    cause = step.enqueue(0, None)
+    for number in range(1, 9):
+        step.enqueue(number, cause)
+    tasks.drain()
+    assert [failure.args[0] for failure in tasks.failures()] == handled == [*range(9)]
+
+
+def test_the_records_of_expired_jobs_stay_within_the_budget(tasks):
+    small = Tasks("shop", tasks.client, result_budget="200 KiB")
+    small.task(len).options(expires=0.001).enqueue_many([("x" * 20_000,)] * 50)
+    time.sleep(0.01)
+    small.drain()
+    assert sum(len(entry.value) for entry in tasks.client.kv.range(key_of(tasks, ""))) < 210 << 10
+
+
+def test_a_held_job_does_not_fail_before_its_release(tasks):
+    failed = tasks.task(divmod, tries=1).enqueue(1, 0)
+    tasks.drain()
+    job = NewJob("a" * 32, b'{"task": "abs", "args": [], "kwargs": {}}', [failed.id])
+    tasks._store.enqueue(Enqueue([job], 0, due=time.time() + 300, is_held=True))
+    tasks._store.change(Settle())
+    assert tasks.job(job.id).status() == "waiting"
+    tasks._store.change(Release([job.id]), Settle())
+    assert tasks.job(job.id).status() == "failed"
 
 
 def test_a_handler_is_retried_and_has_no_handler(tasks):

@@ -309,7 +309,7 @@ pub struct Take {
     pub ignores_rates: bool,
     /// The consumer's profile, if it has stored none. A consumer without any takes every item.
     pub profile: Option<WorkerProfile>,
-    /// The ids of the only jobs that it wants.
+    /// The ids of the only jobs that it wants. They are chosen as if the queue had no others, and no task had limits.
     pub only: Option<Vec<String>>,
 }
 
@@ -444,7 +444,7 @@ pub struct Notice {
     pub task: String,
     /// Its tries so far.
     pub tries: u32,
-    /// The reason of a failure, or the id of the canceled job that it has waited for.
+    /// The reason of a failure, the id of the canceled job that it has waited for, or that of a handler's failed job.
     pub reason: String,
 }
 

@@ -218,7 +218,7 @@ impl QueueMachine<'_> {
         let has_handler = has_handler.or_else(|| self.has_handler(&job.task));
         let has_handler = has_handler.or(job.rules.returned.map(|_| job.rules.has_handler));
         let handler = (has_handler == Some(true))
-            .then(|| remains::handler_of(&job, &last_try, salt, self.now))
+            .then(|| remains::handler_of(&job, &last_try, salt, self.place()))
             .filter(|handler| self.has_room_for_handler(handler) && self.batch.fits(handler.call.len()));
         if let Some(handler) = handler {
             self.add_handler(&job, handler);
@@ -268,7 +268,12 @@ impl QueueMachine<'_> {
     /// Returns the job of a handler that is pending.
     pub(super) fn pending_handler(&self, failure: &Job) -> Job {
         let last_try = self.batch.read(TRACES, &failure.name, Loose).unwrap_or_default();
-        remains::handler_of(failure, &last_try.value, self.salt_of(failure), self.now)
+        remains::handler_of(failure, &last_try.value, self.salt_of(failure), self.place())
+    }
+
+    /// Returns the time of the command, and a number that grows with each of its failures.
+    fn place(&self) -> (Timestamp, u16) {
+        (self.now, self.reply.notices.len() as u16)
     }
 
     /// Returns what tells the present state of a job from all its other states.
@@ -286,7 +291,7 @@ impl QueueMachine<'_> {
 
     pub(super) fn add_handler(&mut self, failure: &Job, mut handler: Job) {
         self.add(&mut handler);
-        self.notify(NoticeKind::Added, &handler, String::new());
+        self.notify(NoticeKind::Added, &handler, failure.id());
         // The number of tries does not tell whether a lost one may still succeed, because a retry resets it.
         self.batch.put(&keys::note(&failure.name, Note::Final), Bytes::new());
     }

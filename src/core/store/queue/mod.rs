@@ -170,6 +170,14 @@ impl QueueCommand {
     }
 }
 
+impl QueueAction {
+    /// Returns whether it adds jobs that have nothing to do with any others, so that its reply tells nothing of those.
+    pub(super) fn only_adds(&self) -> bool {
+        let is_alone = |job: &NewJob| job.needs.is_empty() && job::group_of(job.id.as_bytes()).is_none();
+        matches!(self, Self::Enqueue(Enqueue { jobs, parent: None, marks, .. }) if marks.is_empty() && jobs.iter().all(is_alone))
+    }
+}
+
 impl QueueMachine<'_> {
     fn act(&mut self, action: &QueueAction) -> Step {
         match action {
@@ -206,10 +214,9 @@ impl QueueMachine<'_> {
 
     /// Returns whether a command only adds many jobs, and no later step of it asks the index about an earlier one.
     fn needs_no_index(&self, action: &QueueAction) -> bool {
-        let QueueAction::Enqueue(Enqueue { jobs, parent: None, .. }) = action else { return false };
-        let is_independent =
-            |job: &NewJob| job.needs.is_empty() && job::group_of(job.id.as_bytes()).is_none();
-        jobs.len() >= UNINDEXED_MIN && self.has_ample_room() && jobs.iter().all(is_independent)
+        matches!(action, QueueAction::Enqueue(enqueue) if enqueue.jobs.len() >= UNINDEXED_MIN)
+            && self.has_ample_room()
+            && action.only_adds()
     }
 
     /// Deals with the parts of a command in order, and counts them.

@@ -104,9 +104,16 @@ pub(super) fn last_try(started: Option<Timestamp>, finished: Timestamp) -> Bytes
 }
 
 /// Returns the job that calls the handler of a failure. `salt` tells this failure from earlier ones of the job.
-pub(super) fn handler_of(failure: &Job, last_try: &[u8], salt: [u64; 2], now: Timestamp) -> Job {
+pub(super) fn handler_of(
+    failure: &Job,
+    last_try: &[u8],
+    salt: [u64; 2],
+    (now, number): (Timestamp, u16),
+) -> Job {
     let salt = salt.map(u64::to_le_bytes);
-    let name = format!("{:032x}", xxh3_128(&[&failure.name[..], salt.as_flattened()].concat()));
+    let digest = xxh3_128(&[&failure.name[..], salt.as_flattened()].concat());
+    // The jobs that one write adds start in the order of their ids.
+    let name = format!("{:04x}{number:04x}{:024x}", xxh3_128(&now.0.to_le_bytes()) as u16, digest >> 32);
     let call = Some(&failure.call).filter(|call| call.len() <= HANDLED_CALL_MAX);
     let call = format!(
         concat!(

@@ -14,7 +14,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::{Parent, QueueMachine};
+use super::{Enqueue, Parent, QueueMachine};
 
 /// Jobs leave one part in so many of the quota to locks.
 const LAST_PART: u64 = 64;
@@ -84,9 +84,11 @@ impl QueueMachine<'_> {
     }
 
     /// Returns whether the store may grow by so many bytes for a new job.
-    pub(super) fn has_room_for_job(&self, parent: Option<&Parent>, bytes: u64) -> bool {
-        let Some(Parent { depth, id, .. }) = parent else {
-            return self.has_room_for(WritePurpose::Optional, bytes);
+    pub(super) fn has_room_for_job(&self, enqueue: &Enqueue, bytes: u64) -> bool {
+        let Some(Parent { depth, id, .. }) = &enqueue.parent else {
+            // A periodic task has only one job at a time, and may be the one that cleans up.
+            let purpose = if enqueue.is_periodic { WritePurpose::Needed } else { WritePurpose::Optional };
+            return self.has_room_for(purpose, bytes);
         };
         let has_room = |is_senior| self.has_room_for(WritePurpose::Child { depth: *depth, is_senior }, bytes);
         has_room(false) || (has_room(true) && self.is_senior(id.as_bytes()))

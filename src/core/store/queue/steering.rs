@@ -16,7 +16,7 @@ impl QueueMachine<'_> {
             Found::Gone(state) => state.status == JobStatus::Canceled,
             Found::Stored(job) if job.home == Home::Failed => false,
             Found::Stored(job) => {
-                self.require_index_for(&job);
+                self.require_index_to_cancel(&job);
                 if !self.batch.is_running(&job) {
                     self.cancel(&job, stops)?;
                     true
@@ -40,6 +40,11 @@ impl QueueMachine<'_> {
     /// Lets a client read the whole queue, if a change of a job affects others. The next take deletes any notes.
     fn require_index_for(&self, job: &Job) {
         self.batch.keys.has_index(self.batch.is_needed(&job.name) || !job.rules.needs.is_empty());
+    }
+
+    /// Does the same, but leaves the results of the job's arguments to the next take.
+    fn require_index_to_cancel(&self, job: &Job) {
+        self.batch.keys.has_index(self.batch.is_needed(&job.name) || job.rules.returned.is_some());
     }
 
     // Retries
@@ -120,7 +125,7 @@ impl QueueMachine<'_> {
         if let Some(mut handler) = self.due_handler(failure) {
             self.begin_step(handler.call.len())?;
             self.add(&mut handler);
-            self.notify(NoticeKind::Added, &handler, String::new());
+            self.notify(NoticeKind::Added, &handler, failure.id());
         }
         if !failure.task.is_empty() && self.batch.note(&failure.name, Note::Handler, Binding).is_some() {
             self.batch.delete(&keys::note(&failure.name, Note::Handler));
@@ -155,7 +160,7 @@ impl QueueMachine<'_> {
             return Ok(());
         };
         if job.expiry().zip(job.timing.due()).is_some_and(|(expiry, due)| expiry <= due) {
-            self.require_index_for(&job);
+            self.require_index_to_cancel(&job);
             return self.cancel(&job, false);
         }
         job.timing = Timing::Due;

@@ -95,7 +95,8 @@ impl QueueMachine<'_> {
             if passes.is_empty() {
                 (offer.is_empty, offer.awaits_end) = (choice.is_empty, choice.awaits_end);
                 offer.obstacles = choice.obstacles;
-                let again = first_graph.is_some().then(|| self.now.plus(ROOM_INTERVAL));
+                let again = (first_graph.is_some() || self.batch.bounds.refuses_puts)
+                    .then(|| self.now.plus(ROOM_INTERVAL));
                 offer.due = offer.due.into_iter().chain(again).min();
             }
         }
@@ -113,11 +114,12 @@ impl QueueMachine<'_> {
 
     /// Returns the jobs to choose from, each with whether to skip those that others need. The last ones start first.
     fn passes<'a>(&self, take: &'a Take, first_graph: Option<&'a [String]>) -> Vec<(Selection<'a>, bool)> {
-        let skips_needed = first_graph.is_some();
-        let all = take.only.as_deref().map_or(Selection::All, Selection::Only);
+        let skips_needed = first_graph.is_some() || self.batch.bounds.refuses_puts;
+        let all = take.only.as_deref().map_or(Selection::All, Selection::Alone);
         let descendants = (take.only.is_none() && self.is_short_of_room()).then_some(Selection::Descendants);
         let others = [all].into_iter().chain(descendants).map(|selection| (selection, skips_needed));
-        others.chain(first_graph.map(|ids| (Selection::Only(ids), false))).collect()
+        let first = first_graph.map(if take.only.is_some() { Selection::Alone } else { Selection::Only });
+        others.chain(first.map(|selection| (selection, false))).collect()
     }
 
     fn choose(

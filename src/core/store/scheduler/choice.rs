@@ -2,15 +2,17 @@
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::iter::Peekable;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::limits::Limits;
+use super::lines::Line;
 use super::{
-    Item, Obstacle, Path, Place, RateRule, TakeRequest, TaskCounts, TaskItems, Time, WorkScheduler, keys,
+    Condition, Item, Obstacle, Path, Place, RateRule, TakeRequest, TaskCounts, TaskItems, Time,
+    WorkScheduler, keys,
 };
 use crate::store::{Milliseconds, WorkerProfile};
 
@@ -87,6 +89,8 @@ pub(in crate::store) enum Selection<'a> {
     Descendants,
     /// The jobs with these ids.
     Only(&'a [String]),
+    /// The same, as if the queue had no other jobs, and no task had limits.
+    Alone(&'a [String]),
 }
 
 /// Items in the order in which they start.
@@ -152,7 +156,23 @@ impl WorkScheduler {
             Some(own) => Cow::Owned(Limits::of(self.profiles.values().chain([own]))),
         };
         let mut choice = WorkChoice::default();
-        let mut candidates = self.candidates(request, choosing, &limits, &mut choice);
+        let alone = match choosing.map(|choosing| choosing.selection) {
+            Some(Selection::Alone(ids)) => Some(self.ready_alone(ids)),
+            _ => None,
+        };
+        let mut candidates = match &alone {
+            Some(tasks) => tasks.iter().map(|(task, places)| unlimited(task, places)).collect(),
+            None => self.candidates(request, choosing, &limits, &mut choice),
+        };
+        for candidate in
+            candidates.iter_mut().filter(|_| choosing.is_some_and(|choosing| choosing.skips_needed))
+        {
+            let is_wanted = |(_, (.., path)): &(_, &Place)| !self.is_named(keys::name_of(path));
+            let ready = std::mem::replace(&mut candidate.ready, in_order(std::iter::empty()));
+            candidate.ready = (Box::new(ready.take(LOOK_AHEAD).filter(is_wanted))
+                as Box<dyn Iterator<Item = _>>)
+                .peekable();
+        }
         let mut rooms = BTreeMap::new();
         for rate in candidates.iter().filter_map(|candidate| candidate.rate) {
             rooms.entry(&rate.key).or_insert_with(|| room_of(rate));
@@ -226,7 +246,7 @@ impl WorkScheduler {
             } else if is_known() {
                 let mut candidate = candidate(task, items, limits);
                 match choosing.map(|choosing| choosing.selection) {
-                    None | Some(Selection::All) => {}
+                    None | Some(Selection::All | Selection::Alone(_)) => {}
                     Some(Selection::Descendants) => {
                         let ranked = items.descendants.iter().map(|(generation, place)| (*generation, place));
                         candidate.ready = (Box::new(ranked) as Box<dyn Iterator<Item = _>>).peekable();
@@ -234,11 +254,6 @@ impl WorkScheduler {
                     Some(Selection::Only(ids)) => {
                         candidate.ready = in_order(self.ready_among(items, ids).into_iter());
                     }
-                }
-                if choosing.is_some_and(|choosing| choosing.skips_needed) {
-                    let is_wanted = |(_, (.., path)): &(_, &Place)| !self.is_named(keys::name_of(path));
-                    let ready = candidate.ready.take(LOOK_AHEAD).filter(is_wanted);
-                    candidate.ready = (Box::new(ready) as Box<dyn Iterator<Item = _>>).peekable();
                 }
                 // Nobody can count the items of a consumer without an id as running.
                 let is_counted =
@@ -262,6 +277,28 @@ impl WorkScheduler {
         places.sort_unstable();
         places.dedup();
         places
+    }
+
+    /// Returns for each task which of some jobs would be ready, if the queue had no others.
+    fn ready_alone(&self, ids: &[String]) -> BTreeMap<&str, BTreeSet<Place>> {
+        let items: Vec<_> = ids.iter().flat_map(|id| self.items_named(id.as_bytes())).flatten().collect();
+        let mut lines = BTreeMap::<_, Line>::new();
+        for (path, item) in &items {
+            if let Some(line) = self.line_of(path, item) {
+                lines.entry(line).or_default().change(self.position_in_line(path), true);
+            }
+        }
+        let mut ready = BTreeMap::<_, BTreeSet<_>>::new();
+        for (path, item) in items {
+            let is_free = item.condition(self.now) == Condition::Free && item.due <= self.now;
+            let is_first = self
+                .line_of(path, item)
+                .is_none_or(|line| lines[line].compute_first().as_ref() == Some(path));
+            if is_free && is_first && !self.is_running(item) && !self.is_paused(&item.task) {
+                ready.entry(&item.task[..]).or_default().insert((item.priority, item.created, path.clone()));
+            }
+        }
+        ready
     }
 
     /// Completes a choice after which no item can start.
@@ -344,6 +381,10 @@ impl WorkScheduler {
 fn candidate<'a>(task: &'a str, items: &'a TaskItems, limits: &'a Limits) -> Candidate<'a> {
     let slots = limits.concurrency(task).map(|limit| limit.saturating_sub(items.running));
     Candidate { task, ready: in_order(items.ready.iter()), slots, rate: limits.rate(task), has_chores: false }
+}
+
+fn unlimited<'a>(task: &'a str, places: &'a BTreeSet<Place>) -> Candidate<'a> {
+    Candidate { task, ready: in_order(places.iter()), slots: None, rate: None, has_chores: false }
 }
 
 fn in_order<'a>(places: impl Iterator<Item = &'a Place> + 'a) -> Ranked<'a> {

@@ -171,6 +171,8 @@ pub(super) struct Rules {
     pub(super) is_canceled: bool,
     /// `"expires"`: when the job is canceled unless it has started.
     pub(super) expires: Option<Time>,
+    /// `"held"`: its delay lasts until a transaction is committed.
+    pub(super) is_held: bool,
 }
 
 /// Whether the job that a function has returned was checked for a cycle.
@@ -245,6 +247,7 @@ impl Rules {
             returned: Returned::of(rules),
             is_canceled: rules["canceled"] == true,
             expires: rules["expires"].as_f64().map(microseconds),
+            is_held: rules["held"] == true,
         }
     }
 }

@@ -55,7 +55,7 @@ use cascades::Marks;
 use graph::Graph;
 use keys::{JobHead, KeyKind, REPEATABLE, Returned, Rules, Ticket};
 use limits::Limits;
-use lines::Line;
+use lines::{Line, LinePosition};
 use lookup::Lookup;
 
 /// The key of an item, without the queue's prefix.
@@ -173,6 +173,12 @@ impl Item {
             None => Condition::Free,
             Some(_) => Condition::Chore,
         }
+    }
+
+    /// Returns whether a rollback may still cancel it, so that it must not fail yet.
+    fn may_be_rolled_back(&self) -> bool {
+        !self.is_to_be_canceled()
+            && self.rules.as_ref().is_some_and(|rules| rules.is_held && rules.arguments.canceled == 0)
     }
 
     fn is_to_be_canceled(&self) -> bool {
@@ -378,19 +384,20 @@ impl WorkScheduler {
         })
     }
 
+    fn position_in_line(&self, path: &Path) -> LinePosition {
+        let item = &self.items[path];
+        let first_due = self.ticket_of(path).map_or(0, |ticket| ticket.first_due);
+        let is_running = self.has_cascades && self.is_running(item);
+        Line::position(path, item, (first_due, self.last_argument_ended(path)), is_running)
+    }
+
     /// Adds an item to its line and to the index, or removes it from both. Another item may become first by that.
     fn change_line(&mut self, path: &Path, is_added: bool) {
         let item = &self.items[path];
         let Some(name) = self.line_of(path, item).map(Box::<str>::from) else {
             return self.index(path, is_added);
         };
-        let first_due = self.ticket_of(path).map_or(0, |ticket| ticket.first_due);
-        let position = Line::position(
-            path,
-            item,
-            (first_due, self.last_argument_ended(path)),
-            self.has_cascades && self.is_running(item),
-        );
+        let position = self.position_in_line(path);
         if !is_added {
             self.index(path, false);
         }
@@ -439,7 +446,8 @@ impl WorkScheduler {
         }
         let is_delayed = due > self.time_of(path);
         // In a full store, a consumer reserves an item by a delay, so in format 11 a chore that has had a try obeys it.
-        let is_reserved = is_delayed && item.tries > 0 && !self.has_cascades;
+        let is_reserved =
+            is_delayed && if self.has_cascades { item.may_be_rolled_back() } else { item.tries > 0 };
         let (has_returned, generation) = (item.has_returned(), item.generation);
         let count = |count: &mut u64| *count = if is_added { *count + 1 } else { *count - 1 };
         self.change_task(&task, |items| {

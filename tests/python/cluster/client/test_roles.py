@@ -223,6 +223,9 @@ def test_a_consumer_that_may_not_read_the_items_is_not_told_that_there_are_none(
     admin.roles.grant("ann", write="coterie/queue/x/", lock="coterie/lease/")
     with connect(cluster, "ann") as ann:
         jobs = ann.queue("x")
+        jobs.put("second")
+        with pytest.raises(coterie.AuthError, match="read"):
+            jobs.put("the reply would tell whether such an item waits", key="key")
         with pytest.raises(coterie.AuthError, match="read"):
             jobs.get(timeout=0)
         admin.roles.grant("ann", read="coterie/queue/x/")

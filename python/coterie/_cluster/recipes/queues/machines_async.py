@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from math import inf
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any
 
 from coterie._cluster.client.contexts_async import Context
 from coterie._cluster.recipes.copies import at_fork
@@ -60,10 +60,9 @@ class QueueMachine:
         if (answer := await self._send_to_members(command)) is None:
             answer = await self._own_runner().run(command, since)
         self.revision = max(self.revision, answer[1])
-        if (notices := answer[0].notices) and (
-            added := [each.job for each in notices if each.kind == "added"]
-        ):
-            note_enqueued(self.prefix, added)
+        for notice in answer[0].notices:
+            if notice.kind == "added":
+                note_enqueued(self.prefix, [notice.job], notice.reason)
         return answer
 
     async def change(self, action: QueueAction) -> tuple[QueueReply, int]:
@@ -117,11 +116,10 @@ class QueueMachine:
         if runner is not None:
             runner.close()
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
+    def drop_copy(self) -> None:
+        """Do as `close` does, but let the calls of other threads or tasks finish."""
+        if self._runner is not None and self._runner.has_started():
+            self._drop_runner()
 
     async def _ask(self, query: QueueQuery, timeout: float, time_limit: float) -> tuple[Any, int]:
         if time.monotonic() >= self._asks_members_at:

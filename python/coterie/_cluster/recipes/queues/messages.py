@@ -62,7 +62,7 @@ class Take(NamedTuple):
     ignores_rates: bool = False
     #: The consumer's profile, if it has stored none. A consumer without any takes every item.
     profile: WorkerProfile | None = None
-    #: The ids of the only jobs that it wants.
+    #: The ids of the only jobs that it wants. They are chosen as if the queue had no others, and no task had limits.
     only: Sequence[str] | None = None
 
 
@@ -435,7 +435,7 @@ class Notice(NamedTuple):
     task: str
     #: Its tries so far.
     tries: int
-    #: The reason of a failure, or the id of the canceled job that it has waited for.
+    #: The reason of a failure, the id of the canceled job that it has waited for, or that of a handler's failed job.
     reason: str = ""
 
 

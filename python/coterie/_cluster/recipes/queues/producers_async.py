@@ -59,23 +59,26 @@ class Producer:
     async def change(self, *actions: QueueAction) -> list[QueueReply]:
         """Carry out some commands, and return their replies. They share the copy of the queue, if they need one."""
         replies = []
-        with QueueMachine(self.machine.context, self.machine.prefix, self.machine.retention) as machine:
+        try:
             for action in actions:
-                reply, revision = await machine.change(action)
+                reply, revision = await self.machine.change(action)
                 announce(self.siblings, revision)
                 if isinstance(reply.refusal, NoRoom):
                     raise error_of(reply.refusal, reply.free or 0)
                 replies.append(reply)
+        finally:
+            self.machine.drop_copy()
         return replies
 
 
 def error_of(refusal: NoRoom | UnknownArgument | ParentEnded, free: int) -> Exception:
     """Return the error of a job that is not added."""
     match refusal:
+        case NoRoom(0):
+            return QuotaError("the store is full: free some of its space, or raise its quota")
         case NoRoom(quota):
-            sizes = f", with {free:,} of {quota:,} bytes free" if quota else ""
             return QuotaError(
-                f"the store is nearly full{sizes}: "
+                f"the store is nearly full, with {free:,} of {quota:,} bytes free: "
                 "let workers finish the waiting jobs, discard failed ones, raise the members' quota, or lower reserve="
             )
         case UnknownArgument(job):
