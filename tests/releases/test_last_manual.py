@@ -14,14 +14,20 @@ from support.programs import run_python
 
 RELEASE = Path(os.environ["COTERIE_LAST_RELEASE"])
 
-#: The programs that must be changed, each with some words of its upgrade step in the changelog.
-UPGRADED: dict[str, str] = {"docs/upgrading.md:107": "also moves its directory to format 12"}
+TUTORIALS_REPORT = "tests/python/test_tutorial.py::test_the_bug_hides_in_an_ordinary_run_and_actors_find_it"
 
-#: The programs that pytest runs, each with its arguments. The last two start the tutorial's files and the scripts.
+#: The programs that must be changed, each with some words of its upgrade step in the changelog.
+UPGRADED: dict[str, str] = {
+    "docs/upgrading.md:107": "also moves its directory to format 12",
+    TUTORIALS_REPORT: "the same seed may find the bug with another fault",
+}
+
+#: The programs that pytest runs, each with its arguments. The last three start the tutorial's files and the scripts.
 PROJECTS = {
     "examples/application_faults": ["-k", "not wrong", "--coterie-seeds=3"],
     "examples/simulated_protocols": ["--coterie-seeds=3"],
-    "tests/python/test_tutorial.py": ["--noconftest"],
+    "tests/python/test_tutorial.py": ["--noconftest", "-k", "not actors_find_it"],
+    TUTORIALS_REPORT: ["--noconftest"],
     "tests/python/test_examples.py": ["--noconftest", "-k", "default"],
 }
 

@@ -46,6 +46,12 @@ impl Store {
         Room { quota, free: if self.alarm { free.min(0) } else { free } }
     }
 
+    /// Returns by how many bytes [`Self::room`] would grow without any history.
+    pub(super) fn coming_room(&self) -> u64 {
+        let free = self.limits.quota.saturating_sub(self.bytes() - self.past_bytes());
+        i64::try_from(free).unwrap_or(i64::MAX).saturating_sub(self.room().free).max(0) as u64
+    }
+
     /// Checks that `bytes` more bytes fit within the quota. If they do not, sets the alarm and returns a refusal.
     pub(super) fn reserve_quota(&mut self, bytes: u64) -> Refusable<()> {
         let limit = self.limits.quota;

@@ -104,7 +104,7 @@ def work_off(tasks, concurrency):
 @pytest.mark.slow
 @pytest.mark.ci
 def test_parents_whose_results_do_not_fit_together_take_turns(tasks):
-    part = tasks.task(lambda _: "x" * 5000, name="part")
+    part = tasks.task(lambda _: "x" * 3300, name="part")
     join = tasks.task(len)
     parent = tasks.task(lambda _: join.enqueue(part.enqueue_many(zip(range(10)))), name="parent")
     enqueue_until_full(lambda _: parent.enqueue("x" * 30_000))

@@ -31,6 +31,8 @@ TESTS = Path(__file__).parents[2]
 #: The parts of a queue that only serve jobs which have not ended, or have failed.
 TRANSIENT = ["live/item", "live+/item", "ticket", "failed", "trace", "needed", "outcome", "child", "note"]
 FAMILY = ["children", "twin", "twin", "slow child"]
+#: The release calls a job waiting until a worker ends it, although it is bound to fail or to be canceled.
+UNFINISHED_CASCADES = {("waiting", "failed"), ("waiting", "canceled")}
 #: The number of processes that run jobs. All tests share them, because each takes long to start.
 PROCESSES = 3
 
@@ -177,6 +179,8 @@ def test_each_job_is_described_as_the_release_has_described_it(recording):
         for id, recorded in queue.recorded.items():
             # For a job that is half ended, the release counts a try too many, or has lost the record.
             fields = ["status", "result"] if id in queue.half_ended else recorded
+            if (recorded["status"], queue.opened[id]["status"]) in UNFINISHED_CASCADES:
+                fields = ["task", "args", "kwargs", "depends_on"]
             assert {it: queue.opened[id][it] for it in fields} == {it: recorded[it] for it in fields}, queue
 
 

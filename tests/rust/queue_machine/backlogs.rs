@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use coterie_core::base::random::Random;
 use coterie_core::store::{
-    CommandOutcome, EndResult, Enqueue, Parent, QueueAction, QueueReply, StoreCommand, StoreLimits,
-    Timestamp, TryEnd, TryOutcome,
+    CommandOutcome, EndResult, Enqueue, Parent, QueueAction, QueueQuery, QueueReply, StoreCommand,
+    StoreLimits, Timestamp, TryEnd, TryOutcome,
 };
 
 use super::members::{Members, key};
 use super::tasks::{JobSpec, TASKS, Try, Worker};
 
 const QUOTA: u64 = 1 << 20;
-/// The results of one graph take a little less than half of the reserve.
+/// The results of one graph take about a third of the reserve.
 const RESULT_BYTES: usize = 40_000;
 /// The task whose jobs enqueue some parts, and return a join of them.
 const PARENT: &str = "handled";
@@ -23,6 +23,8 @@ enum Shape {
     Parents {
         parts: usize,
     },
+    /// The same, but the parts have large arguments and small results.
+    WideParents,
     /// Joins of a fast job and one with a rate limit.
     UnevenJoins,
     /// Chains of four jobs, which are enqueued stage by stage. The third has a rate limit.
@@ -49,10 +51,15 @@ fn graphs_take_turns_in_many_more_orders() {
 }
 
 fn work_off_all(seeds: Range<u64>) {
-    let shapes =
-        [Shape::Parents { parts: 2 }, Shape::Parents { parts: 10 }, Shape::UnevenJoins, Shape::Stages];
+    let shapes = [
+        Shape::Parents { parts: 2 },
+        Shape::Parents { parts: 10 },
+        Shape::WideParents,
+        Shape::UnevenJoins,
+        Shape::Stages,
+    ];
     for (shape, seed) in shapes.into_iter().flat_map(|shape| seeds.clone().map(move |seed| (shape, seed))) {
-        for slots in [1, 8, 64] {
+        for slots in [1, 4, 16, 64] {
             let mut backlog = Backlog::new(shape);
             backlog.work_off(slots, &mut Random::new(seed));
             // More jobs at a time have more results than the store has room for.
@@ -83,7 +90,7 @@ impl Backlog {
         }
         loop {
             match self.shape {
-                Shape::Parents { .. } => self.add(PARENT, &[], 30_000, None)?,
+                Shape::Parents { .. } | Shape::WideParents => self.add(PARENT, &[], 30_000, None)?,
                 Shape::UnevenJoins => {
                     let needs = [self.add("simple", &[], 0, None)?, self.add("rated", &[], 0, None)?];
                     self.add("once", &needs, 30_000, None)?
@@ -97,6 +104,7 @@ impl Backlog {
     fn work_off(&mut self, slots: u64, random: &mut Random) {
         let worker = Worker::new(0, &TASKS, 3, 1);
         assert!(self.members.add_worker(&worker));
+        let pause_max = [1, 20, 400][random.below(3) as usize];
         let (mut running, mut ends) = (Vec::<Try>::new(), Vec::new());
         for _ in 0..5000 {
             let take = Some(worker.take(slots - running.len() as u64));
@@ -114,32 +122,37 @@ impl Backlog {
             if running.is_empty() && offer.due.is_none() && !offer.awaits_end {
                 return;
             }
-            self.members.pass(if running.is_empty() { 200 } else { 1 });
+            self.members.pass(if running.is_empty() { 200 } else { 1 + random.below(pause_max) });
             if !running.is_empty() {
                 let ending = running.swap_remove(random.below(running.len() as u64) as usize);
                 ends.push(self.run(&ending));
             }
         }
-        panic!("{:?} is stuck with {slots} slots", self.shape);
+        panic!(
+            "{:?} is stuck with {slots} slots: {:?}",
+            self.shape,
+            self.members.ask(QueueQuery::ReadCounts { now: self.members.now() })
+        );
     }
 
     fn run(&mut self, running: &Try) -> TryEnd {
         running.end(match (self.shape, &running.job.task[..]) {
-            (Shape::Parents { parts }, PARENT) => self.fan_out(running, parts).map_or_else(
-                || TryOutcome::Interrupted { due: Some(Timestamp(running.started.0 + 1_000_000)) },
-                |job| TryOutcome::Returned { job },
-            ),
-            (_, "once") => running.success(0),
+            (Shape::Parents { parts }, PARENT) => self.fan_out(running, parts, 0),
+            (Shape::WideParents, PARENT) => self.fan_out(running, 20, 1000),
+            (Shape::WideParents, _) | (_, "once") => running.success(0),
             (Shape::Parents { parts }, _) => running.success(RESULT_BYTES / parts),
             _ => running.success(RESULT_BYTES / 2),
         })
     }
 
-    fn fan_out(&mut self, parent: &Try, parts: usize) -> Option<String> {
+    fn fan_out(&mut self, parent: &Try, parts: usize, padding: usize) -> TryOutcome {
         let mut add =
-            |task, needs: &[String], record: usize| self.add(task, needs, 0, Some((parent, record)));
-        let needs = (0..parts).map(|record| add("simple", &[], record)).collect::<Option<Vec<_>>>()?;
-        add("once", &needs, parts)
+            |task, needs: &[String], record: usize| self.add(task, needs, padding, Some((parent, record)));
+        let needs = (0..parts).map(|record| add("simple", &[], record)).collect::<Option<Vec<_>>>();
+        match needs.and_then(|needs| add("once", &needs, parts)) {
+            Some(job) => TryOutcome::Returned { job },
+            None => TryOutcome::Interrupted { due: Some(Timestamp(self.members.now().0 + 1_000_000)) },
+        }
     }
 
     /// Enqueues a job, and returns its id unless there is no room. A child has its parent and the number of its record.

@@ -106,6 +106,7 @@ impl Store {
             revision: self.revision() + 1,
             prefix_length: queue.len(),
             room: Some(self.room()),
+            coming_room: self.coming_room(),
             keys_max: KEYS_MAX,
             bytes_max: BYTES_MAX,
             is_optimistic: false,

@@ -92,6 +92,8 @@ pub(in crate::store) struct Bounds {
     /// The length of the queue's prefix.
     pub(in crate::store) prefix_length: usize,
     pub(in crate::store) room: Option<Room>,
+    /// By how many bytes that room will grow when the store has discarded its history.
+    pub(in crate::store) coming_room: u64,
     /// The most keys and bytes to write. The first step is always taken.
     pub(in crate::store) keys_max: usize,
     pub(in crate::store) bytes_max: u64,

@@ -401,6 +401,7 @@ const fn bounds_of(given: Circumstances) -> Bounds {
         revision: Revision::MAX,
         prefix_length: given.prefix_length,
         room: given.room,
+        coming_room: 0,
         keys_max: given.steps_max,
         bytes_max: REQUEST_BYTES_MAX,
         is_optimistic: true,

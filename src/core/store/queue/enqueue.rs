@@ -100,7 +100,7 @@ impl QueueMachine<'_> {
             let keys = 2 + 2 * u64::from(record.is_some()) + unpinned;
             let bytes =
                 keys * self.batch.weight(new.id.len() + 40) + (new.call.len() + 40 * new.needs.len()) as u64;
-            if !enqueue.is_plain && !self.has_room_for_job(enqueue, bytes) {
+            if !enqueue.is_plain && !self.has_room_for_job(enqueue, new, bytes) {
                 return Ok(Err(self.no_room()));
             }
             if let Some((path, value)) = ticket {

@@ -14,7 +14,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::{Enqueue, Parent, QueueMachine};
+use super::{Enqueue, NewJob, Parent, QueueMachine};
 
 /// Jobs leave one part in so many of the quota to locks.
 const LAST_PART: u64 = 64;
@@ -51,6 +51,15 @@ impl QueueMachine<'_> {
 
     /// Returns whether the store may grow by this many bytes.
     pub(super) fn has_room_for(&self, purpose: WritePurpose, bytes: u64) -> bool {
+        self.has_room_with(0, purpose, bytes)
+    }
+
+    /// Returns whether it may, once it has discarded its history.
+    pub(super) fn will_have_room_for(&self, purpose: WritePurpose, bytes: u64) -> bool {
+        self.has_room_with(self.batch.bounds.coming_room, purpose, bytes)
+    }
+
+    fn has_room_with(&self, more: u64, purpose: WritePurpose, bytes: u64) -> bool {
         if self.batch.bounds.refuses_puts {
             return false;
         }
@@ -61,14 +70,15 @@ impl QueueMachine<'_> {
         let usable = self.reserve(room).saturating_sub(last);
         let untouched = match purpose {
             WritePurpose::Optional => usable,
-            WritePurpose::Start => usable - usable / 4,
+            WritePurpose::Start | WritePurpose::Child { depth: 0, is_senior: false } => usable - usable / 4,
             WritePurpose::Result => usable / 2,
             WritePurpose::Child { depth, is_senior } => {
                 usable.unbounded_shr(depth.saturating_mul(3).saturating_add(1 + 2 * u32::from(is_senior)))
             }
             WritePurpose::Needed => 0,
         };
-        let available = u64::try_from(room.free).unwrap_or(0).saturating_sub(last);
+        let available =
+            u64::try_from(room.free.saturating_add_unsigned(more)).unwrap_or(0).saturating_sub(last);
         // If other data has filled the store, a short queue may go on while it takes less than is left.
         let (jobs, job_bytes) = self.batch.index.size();
         let queue_bytes = job_bytes + jobs * 2 * self.batch.weight(0) + bytes;
@@ -84,14 +94,16 @@ impl QueueMachine<'_> {
     }
 
     /// Returns whether the store may grow by so many bytes for a new job.
-    pub(super) fn has_room_for_job(&self, enqueue: &Enqueue, bytes: u64) -> bool {
+    pub(super) fn has_room_for_job(&self, enqueue: &Enqueue, job: &NewJob, bytes: u64) -> bool {
         let Some(Parent { depth, id, .. }) = &enqueue.parent else {
             // A periodic task has only one job at a time, and may be the one that cleans up.
             let purpose = if enqueue.is_periodic { WritePurpose::Needed } else { WritePurpose::Optional };
             return self.has_room_for(purpose, bytes);
         };
         let has_room = |is_senior| self.has_room_for(WritePurpose::Child { depth: *depth, is_senior }, bytes);
-        has_room(false) || (has_room(true) && self.is_senior(id.as_bytes()))
+        // The results that a join will free may have taken all other room.
+        let has_last_room = || !job.needs.is_empty() && self.has_room_for(WritePurpose::Needed, bytes);
+        has_room(false) || ((has_room(true) || has_last_room()) && self.is_senior(id.as_bytes()))
     }
 
     fn is_senior(&self, parent: &[u8]) -> bool {
@@ -111,9 +123,9 @@ impl QueueMachine<'_> {
         self.first_graph.get_or_init(|| {
             // With the default quota, the largest child is smaller.
             let bytes = self.batch.room().map_or(0, |room| self.reserve(room) / 64);
-            self.batch
-                .index
-                .first_graph(self.has_room_for(WritePurpose::Child { depth: 0, is_senior: true }, bytes))
+            self.batch.index.first_graph(
+                self.will_have_room_for(WritePurpose::Child { depth: 0, is_senior: true }, bytes),
+            )
         })
     }
 

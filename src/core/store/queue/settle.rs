@@ -11,6 +11,7 @@ use super::lookups::ReadMode::{Binding, Loose};
 use super::remains::{self, Outcome, cut, reasons};
 use super::room::WritePurpose;
 use super::{EndResult, JobState, JobStatus, NoticeKind, QueueMachine, Step, Timestamp, TryEnd, TryOutcome};
+use crate::store::scheduler::BRIEF_DELAY;
 use crate::store::scheduler::keys::{self, HISTORIES, NEEDED, Note, Returned};
 use crate::store::work::TICKETS;
 
@@ -84,7 +85,7 @@ impl QueueMachine<'_> {
         if !self.has_room_for_outcome(&job, &state.result) {
             // A parent only keeps the result in case it comes to need it, which is no reason for a failure.
             if end.tries > 1 || self.batch.index.dependents(&job.name).next().is_some() {
-                return self.lack_room(job, end);
+                return self.lack_room(job, end, state.result.len());
             }
             state = JobState { result: Bytes::new(), reason: reasons::FULL.into(), ..state };
         }
@@ -92,12 +93,14 @@ impl QueueMachine<'_> {
     }
 
     /// Lets a job run again later without the cost of a try, or fails it if it must not start twice.
-    fn lack_room(&mut self, job: Job, end: &TryEnd) -> Step<EndResult> {
+    fn lack_room(&mut self, job: Job, end: &TryEnd, bytes: usize) -> Step<EndResult> {
         self.begin_step(job.call.len())?;
         if end.tries > 1 {
             // While another graph goes first, the job does not start anyway. Afterward, it must not keep its own waiting.
             let is_held_back = self.lets_one_graph_go() && !self.first_graph().contains(&job.name[..]);
-            self.give_back(untried(job), (!is_held_back).then(|| self.now.plus(ROOM_DELAY)));
+            let is_brief = self.will_have_room_for(WritePurpose::Needed, bytes as u64);
+            let delay = if is_brief { BRIEF_DELAY } else { ROOM_DELAY };
+            self.give_back(untried(job), (!is_held_back).then(|| self.now.plus(delay)));
             return Ok(EndResult::Deferred);
         }
         self.fail_unrun(&job, NoticeKind::Failed, reasons::FULL.into())?;
@@ -107,7 +110,7 @@ impl QueueMachine<'_> {
     /// From now on, the job only waits for the one that it has returned, and frees its line.
     fn wait_for_returned(&mut self, mut job: Job, returned: &str, end: &TryEnd) -> Step<EndResult> {
         if self.batch.bounds.refuses_puts {
-            return self.lack_room(job, end);
+            return self.lack_room(job, end, 0);
         }
         if job.home == Home::Failed {
             self.remove(&job);

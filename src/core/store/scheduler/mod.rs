@@ -49,6 +49,8 @@ pub use messages::{
     WorkBatch,
 };
 
+pub(super) use room::BRIEF_DELAY;
+
 use super::{Revision, VERSION, WorkerProfile};
 use crate::base::wire::Decode as _;
 use cascades::Marks;

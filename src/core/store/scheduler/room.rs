@@ -4,6 +4,7 @@
 //! newest one stays among them or goes to their dependent. So one graph is finished, and frees its room, before the next.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use super::keys::{self, CHILDREN, ITEM_PREFIXES};
 use super::{Condition, Item, Name, Path, Time, WorkScheduler};
@@ -12,6 +13,8 @@ use super::{Condition, Item, Name, Path, Time, WorkScheduler};
 const SEARCH_MAX: usize = 1 << 15;
 /// A graph may keep others waiting for a job whose delay ends within so many microseconds.
 const DELAY_MAX: Time = 60_000_000;
+/// The delay of a job that only waits until the store has discarded its history. Its graph stays the first meanwhile.
+pub(in crate::store) const BRIEF_DELAY: Duration = Duration::from_millis(250);
 
 impl WorkScheduler {
     /// Returns the jobs of the graph that goes first; none if no graph both holds a result and can go on.
@@ -59,7 +62,11 @@ impl WorkScheduler {
     fn goes_on_soon(&self, path: &Path, item: &Item, has_room_for_children: bool) -> bool {
         // A try that did not count has found no room, or was refused or postponed. That may happen again and again.
         let can_resume = has_room_for_children && self.graph.parents.contains(keys::name_of(path));
-        let delay_max = if item.has_started && item.tries == 0 && !can_resume { 0 } else { DELAY_MAX };
+        let delay_max = if item.has_started && item.tries == 0 && !can_resume {
+            BRIEF_DELAY.as_micros() as Time
+        } else {
+            DELAY_MAX
+        };
         self.is_running(item)
             || (item.condition(self.now) == Condition::Free
                 && item.due <= self.now.saturating_add(delay_max)

@@ -270,7 +270,7 @@ def test_a_turn_is_given_back_only_if_its_job_was_certainly_not_taken(
     given_back = []
     monkeypatch.setattr(swapping_sync, "give_back", lambda *turn: given_back.append(turn))
     spy(fail)
-    with machine_of(client) as machine, pytest.raises(error):
+    with contextlib.closing(machine_of(client)) as machine, pytest.raises(error):
         machine.send(Settle(take=Take("", 1, 3, 0, profile=profile)))
     assert len(given_back) == refunds
 
