@@ -18,6 +18,7 @@ use hashbrown::HashTable;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::order::{KeyId, KeyOrder};
+use super::scheduler::keys::NAMED_QUEUES;
 use super::versions::{KeyBytes, KeyHistory, KeyOrigin, KeyVersion};
 use super::workload::KEYS_MANY;
 use super::{KeyRange, LeaseId, Revision};
@@ -61,6 +62,8 @@ pub(super) struct StoreHistory {
     pub(super) bytes: u64,
     /// The size of the latest versions of existing keys, in bytes.
     pub(super) live_bytes: u64,
+    /// The size of the past versions and deletions of the keys of queues, in bytes.
+    pub(super) past_queue_bytes: u64,
     /// The sum of the digests of all versions.
     pub(super) digest: u64,
     /// The pinned state of each snapshot in progress, keyed by snapshot id.
@@ -188,6 +191,9 @@ impl StoreHistory {
         let slot = &mut self.slots[key_id as usize];
         let comes_back = slot.latest.is_deletion() && !version.is_deletion();
         self.live_bytes -= slot.live_weight();
+        if slot.key.starts_with(NAMED_QUEUES) {
+            self.past_queue_bytes += slot.live_weight();
+        }
         slot.add(version);
         if comes_back {
             self.live.insert(&self.slots, key_id);
@@ -200,6 +206,9 @@ impl StoreHistory {
         let slot = &self.slots[key_id as usize];
         self.bytes += slot.weight(&slot.latest);
         self.live_bytes += slot.live_weight();
+        if slot.latest.is_deletion() && slot.key.starts_with(NAMED_QUEUES) {
+            self.past_queue_bytes += slot.weight(&slot.latest);
+        }
         // The digest is a sum, so versions can be added in any order, and a compaction can subtract them.
         // The digest therefore never has to be recomputed from all keys.
         self.digest = self.digest.wrapping_add(slot.latest.digest(hash));
@@ -218,6 +227,14 @@ impl StoreHistory {
         }
         self.log.extend(key_ids.iter().map(|&key_id| KeyChange { revision, key_id }));
         self.revision = revision;
+    }
+
+    /// Whether the latest revision has set a key of a queue.
+    pub(super) fn ends_with_put_in_queue(&self) -> bool {
+        let latest = self.log.iter().rev().take_while(|change| change.revision == self.revision);
+        latest
+            .map(|change| self.slot(change.key_id))
+            .any(|slot| !slot.latest.is_deletion() && slot.key.starts_with(NAMED_QUEUES))
     }
 
     /// Returns the number of changes that history has, up to and including a revision.
@@ -287,6 +304,9 @@ impl StoreHistory {
     fn subtract_from_totals(&mut self, key_id: KeyId, version: &KeyVersion) {
         let slot = &self.slots[key_id as usize];
         self.bytes -= slot.weight(version);
+        if slot.key.starts_with(NAMED_QUEUES) {
+            self.past_queue_bytes -= slot.weight(version);
+        }
         self.digest = self.digest.wrapping_sub(version.digest(xxh3_64(&slot.key)));
         // Save this version for each snapshot in progress that includes it but has not written its key yet.
         for pin in self.pins.values_mut() {

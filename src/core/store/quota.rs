@@ -2,8 +2,8 @@
 
 use super::leases::LEASE_WEIGHT;
 use super::{
-    CommandOutcome, DEADLINES_FROM, HistoryExcess, KeyRange, LOGGED_QUOTA_FROM, Refusable, Revision, Room,
-    Store, StoreRefusal,
+    CommandOutcome, DEADLINES_FROM, HistoryExcess, JOBS_FROM, KeyRange, LOGGED_QUOTA_FROM, Refusable,
+    Revision, Room, Store, StoreRefusal,
 };
 
 /// Past versions may use at most `quota / HISTORY_PART` bytes.
@@ -13,6 +13,10 @@ const HISTORY_PART: u64 = 8;
 /// `quota / HISTORY_PART_MIN`. So the history of a backlog of jobs leaves room for locks.
 const FREE_PART: u64 = 4;
 const HISTORY_PART_MIN: u64 = 256;
+
+/// So many bytes of the history of queues, but at most another `quota`, do not count toward the quota. Each take and each
+/// end of a job adds to that history and is never refused, and a compaction comes only some commands later.
+const QUEUE_HISTORY_MAX: u64 = 64 << 20;
 
 /// A full store needs room for the largest command to recover, but at most `quota / RECOVERY_PART` bytes.
 const RECOVERY_PART: u64 = 16;
@@ -38,17 +42,28 @@ impl Store {
         self.history.present(keys).next().is_some()
     }
 
+    /// Returns the bytes that count toward the quota.
+    fn counted_bytes(&self) -> u64 {
+        let exempt = if self.semantics() >= JOBS_FROM { self.history.past_queue_bytes } else { 0 };
+        self.bytes() - exempt.min(QUEUE_HISTORY_MAX).min(self.limits.quota)
+    }
+
+    /// Returns the size of the store without any history.
+    fn present_bytes(&self) -> u64 {
+        self.bytes() - self.past_bytes()
+    }
+
     /// Returns the space that jobs may count on. History counts only if it takes more than half of what is left.
     pub(super) fn room(&self) -> Room {
-        let quota = self.limits.quota;
-        let free = i64::try_from(quota).unwrap_or(i64::MAX) - self.bytes() as i64;
-        let free = free.saturating_add(free.clamp(0, self.past_bytes() as i64));
+        let (quota, counted) = (self.limits.quota, self.counted_bytes());
+        let free = i64::try_from(quota).unwrap_or(i64::MAX) - counted as i64;
+        let free = free.saturating_add(free.clamp(0, (counted - self.present_bytes()) as i64));
         Room { quota, free: if self.alarm { free.min(0) } else { free } }
     }
 
     /// Returns by how many bytes [`Self::room`] would grow without any history.
     pub(super) fn coming_room(&self) -> u64 {
-        let free = self.limits.quota.saturating_sub(self.bytes() - self.past_bytes());
+        let free = self.limits.quota.saturating_sub(self.present_bytes());
         i64::try_from(free).unwrap_or(i64::MAX).saturating_sub(self.room().free).max(0) as u64
     }
 
@@ -61,7 +76,7 @@ impl Store {
             return Ok(());
         }
         self.recover();
-        if !self.alarm && self.bytes() + bytes <= limit {
+        if !self.alarm && self.counted_bytes() + bytes <= limit {
             return Ok(());
         }
         // The alarm stays set until there is room for more than a small write. Otherwise small writes would use up
@@ -71,7 +86,7 @@ impl Store {
     }
 
     pub(super) fn disarm(&mut self) -> Refusable {
-        if self.bytes() >= self.limits.quota {
+        if self.counted_bytes() >= self.limits.quota {
             return Err(StoreRefusal::Quota { limit: self.limits.quota });
         }
         self.alarm = false;
@@ -81,7 +96,7 @@ impl Store {
     /// Clears the alarm if the store has room again.
     #[inline]
     pub(super) fn recover(&mut self) {
-        self.alarm = self.alarm && !self.recovers_without(0);
+        self.alarm = self.alarm && !self.recovers_with(self.counted_bytes());
     }
 
     /// Like [`Store::recover`]. If only the deletions of the latest revision are in the way, discards them first.
@@ -95,16 +110,16 @@ impl Store {
         self.recover();
     }
 
-    /// Whether the store would have enough room to clear the alarm if it were smaller by `bytes`.
-    fn recovers_without(&self, bytes: u64) -> bool {
+    /// Whether the store would have enough room to clear the alarm if it held so many bytes.
+    fn recovers_with(&self, bytes: u64) -> bool {
         let quota = self.limits.quota;
         let needed = (quota / RECOVERY_PART).min(self.limits.request_bytes_max.saturating_add(LEASE_WEIGHT));
-        self.semantics() >= DEADLINES_FROM && self.bytes() - bytes + needed <= quota
+        self.semantics() >= DEADLINES_FROM && bytes + needed <= quota
     }
 
     /// Whether the store is full, and would recover without its history.
     fn is_full_of_history(&self) -> bool {
-        !self.recovers_without(0) && self.recovers_without(self.past_bytes())
+        !self.recovers_with(self.counted_bytes()) && self.recovers_with(self.present_bytes())
     }
 
     /// Returns the size of all past versions and deletions.
@@ -128,7 +143,7 @@ impl Store {
     fn excess_above(&self, history_bytes: u64) -> Option<HistoryExcess> {
         let quota = self.limits.quota;
         let past = self.past_bytes();
-        let spare = quota.saturating_sub(self.bytes() - past) / FREE_PART;
+        let spare = quota.saturating_sub(self.present_bytes()) / FREE_PART;
         let allowed = history_bytes.min(spare.clamp(quota / HISTORY_PART_MIN, quota / HISTORY_PART));
         let bound = if self.alarm && self.is_full_of_history() { 0 } else { allowed };
         // In semantics version 1, the store compacts itself after a fixed number of revisions.
@@ -140,16 +155,18 @@ impl Store {
         // In semantics versions before `LOGGED_QUOTA_FROM`, stop one revision short of the latest. Otherwise
         // a client's request to compact at the latest revision would be refused as already compacted.
         let last = latest - u64::from(self.semantics() < LOGGED_QUOTA_FROM);
-        // While the alarm is set nothing can be added, so the compaction is not urgent.
+        // While the alarm is set, only jobs can add to the store. Unless they do, the compaction is not urgent.
+        let is_growing = self.alarm && self.semantics() >= JOBS_FROM && self.history.ends_with_put_in_queue();
         let room = if self.alarm { quota } else { quota.saturating_sub(self.bytes()) };
         // The size of each revision is unknown, so compact the older half of the revisions. If that frees too
         // little space, the next call compacts half of the rest. But if the history is about to fill the
         // store, compact all of it.
         let half = compacted + (latest - compacted).div_ceil(2);
-        let revision = if room < bound && past > quota / 2 { last } else { half.min(last) };
+        let revision = if is_growing || (room < bound && past > quota / 2) { last } else { half.min(last) };
         // The revisions that wait for watches must fit into `history_bytes`, even if each is of the largest size.
         let fitting = history_bytes / self.limits.request_bytes_max.max(1);
-        let can_wait = latest - revision < fitting.clamp(1, REVISIONS_RECENT) && room >= 2 * bound;
+        let can_wait =
+            !is_growing && latest - revision < fitting.clamp(1, REVISIONS_RECENT) && room >= 2 * bound;
         (revision > compacted).then_some(HistoryExcess { revision, awaited: can_wait.then_some(latest) })
     }
 }

@@ -15,6 +15,7 @@ import shutil
 import subprocess
 import sys
 import tarfile
+from datetime import datetime, timedelta
 from pathlib import Path
 from urllib.parse import quote
 
@@ -173,6 +174,20 @@ def recording(request, tmp_path_factory):
         yield Recording(client, processes, json.loads((root / "jobs.json").read_bytes()), runner)
 
 
+def select(job, fields):
+    return {
+        it: datetime.fromisoformat(job[it]) if it.endswith("_at") and job[it] else job[it] for it in fields
+    }
+
+
+def approximate(job):
+    """The release stores times as floats, which may be rounded to either microsecond."""
+    tolerance = timedelta(microseconds=1)
+    return {
+        name: pytest.approx(it, abs=tolerance) if isinstance(it, datetime) else it for name, it in job.items()
+    }
+
+
 def test_each_job_is_described_as_the_release_has_described_it(recording):
     for queue in recording.queues.values():
         assert queue.opened.keys() == queue.recorded.keys(), queue
@@ -181,7 +196,7 @@ def test_each_job_is_described_as_the_release_has_described_it(recording):
             fields = ["status", "result"] if id in queue.half_ended else recorded
             if (recorded["status"], queue.opened[id]["status"]) in UNFINISHED_CASCADES:
                 fields = ["task", "args", "kwargs", "depends_on"]
-            assert {it: queue.opened[id][it] for it in fields} == {it: recorded[it] for it in fields}, queue
+            assert select(queue.opened[id], fields) == approximate(select(recorded, fields)), queue
 
 
 # Jobs that wait

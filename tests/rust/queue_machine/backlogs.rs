@@ -4,9 +4,10 @@ use std::ops::Range;
 use std::time::Duration;
 
 use coterie_core::base::random::Random;
+use coterie_core::replica::StateMachine as _;
 use coterie_core::store::{
-    CommandOutcome, EndResult, Enqueue, Parent, QueueAction, QueueQuery, QueueReply, StoreCommand,
-    StoreLimits, Timestamp, TryEnd, TryOutcome,
+    CommandOutcome, EndResult, Enqueue, HistoryExcess, Parent, QueueAction, QueueQuery, QueueReply,
+    StoreCommand, StoreLimits, Timestamp, TryEnd, TryOutcome,
 };
 
 use super::members::{Members, key};
@@ -50,6 +51,27 @@ fn graphs_take_turns_in_many_more_orders() {
     work_off_all(1..24);
 }
 
+#[test]
+fn the_history_of_tries_refuses_no_other_write_while_a_compaction_is_on_its_way() {
+    let mut backlog = Backlog::without_compactions();
+    backlog.interrupt_tries(12);
+    backlog.members.reload_replica();
+    assert!(backlog.members.store.bytes() > QUOTA);
+    assert!(backlog.members.put([("lock".into(), "holder".into())]));
+}
+
+#[test]
+fn a_full_store_in_which_jobs_run_discards_its_history_without_waiting_for_watches() {
+    let mut backlog = Backlog::without_compactions();
+    backlog.interrupt_tries(12);
+    backlog.interrupt_tries(12);
+    assert!(!backlog.members.put([("lock".into(), "holder".into())]));
+    let store = &mut backlog.members.store;
+    assert_eq!(store.crowded(), Some(HistoryExcess { revision: store.revision(), awaited: None }));
+    store.compact(store.revision());
+    assert!(!store.is_full());
+}
+
 fn work_off_all(seeds: Range<u64>) {
     let shapes = [
         Shape::Parents { parts: 2 },
@@ -75,6 +97,24 @@ impl Backlog {
         let mut backlog = Self { members, shape, last_id: 0, deferred: 0 };
         backlog.fill();
         backlog
+    }
+
+    fn without_compactions() -> Self {
+        let mut backlog = Self::new(Shape::WideParents);
+        backlog.members.compacts = false;
+        backlog
+    }
+
+    /// Takes some jobs, and gives them back.
+    fn interrupt_tries(&mut self, count: u64) {
+        let worker = Worker::new(0, &TASKS, 3, 1);
+        assert!(self.members.add_worker(&worker));
+        let reply = self.send(QueueAction::Settle { ends: Vec::new(), take: Some(worker.take(count)) });
+        let (revision, started) = (self.members.answered_at, self.members.now());
+        let taken = reply.offer.expect("an offer").taken.into_iter();
+        let tries = taken.map(|job| Try { job, worker: worker.clone(), revision, started });
+        let ends = tries.map(|running| running.end(TryOutcome::Interrupted { due: None })).collect();
+        self.send(QueueAction::Settle { ends, take: None });
     }
 
     /// Enqueues graphs until the store refuses one. Their last jobs take most of the space.

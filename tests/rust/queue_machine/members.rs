@@ -26,7 +26,7 @@ pub(super) struct Members {
     clock: Milliseconds,
     retention: Retention,
     /// Whether history is compacted as a leader would. Copies read past revisions, so they need all of it.
-    compacts: bool,
+    pub(super) compacts: bool,
 }
 
 pub(super) fn key(path: &[u8]) -> Bytes {

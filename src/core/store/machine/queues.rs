@@ -8,7 +8,7 @@ use super::Store;
 use crate::store::contenders::is_contender_key;
 use crate::store::leases::LEASE_WEIGHT;
 use crate::store::queue::{self, Bounds, Changes, QueueKeys};
-use crate::store::scheduler::keys::{self, ITEM_PREFIXES, KeyKind, PREFIXES};
+use crate::store::scheduler::keys::{self, ITEM_PREFIXES, KeyKind, NAMED_QUEUES, PREFIXES};
 use crate::store::versions::KeyHistory;
 use crate::store::work::TICKETS;
 use crate::store::{
@@ -16,8 +16,6 @@ use crate::store::{
     RateRoom, RateRule, Refusable, Scan, StoreCommand, StoreRefusal, StoredKey, Timestamp, WorkScheduler,
 };
 
-/// The prefix of the queues that clients open by name. Any other queue gets its index when it is first used.
-const NAMED_QUEUES: &[u8] = b"coterie/queue/";
 /// The most keys and bytes that one command writes. That takes some ten milliseconds.
 const KEYS_MAX: usize = 8192;
 const BYTES_MAX: u64 = 16 << 20;

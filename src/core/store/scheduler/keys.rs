@@ -43,6 +43,8 @@ use super::{Item, Name, QueueKey, Time};
 pub(in crate::store) use crate::store::work::FAILED;
 use crate::store::work::{ItemRecord, TICKETS, microseconds};
 
+/// The prefix of the queues that clients open by name. Any other queue gets its index when it is first used.
+pub(in crate::store) const NAMED_QUEUES: &[u8] = b"coterie/queue/";
 /// The prefixes of items.
 pub(in crate::store) const ITEM_PREFIXES: [&[u8]; 2] = [b"live/item/", b"live+/item/"];
 /// The prefix of consumers.
