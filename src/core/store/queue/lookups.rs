@@ -117,6 +117,13 @@ impl Batch<'_> {
             && self.read(CONSUMER_PREFIX, job.consumer.as_bytes(), ReadMode::Loose).is_some()
     }
 
+    /// Returns the state of a job whose consumer was lost right after it had stored the result. Earlier releases do that
+    /// first, and then remove the item.
+    pub(super) fn stored_success(&self, job: &Job) -> Option<JobState> {
+        let result = (!job.consumer.is_empty()).then(|| self.read(RESULTS, &job.name, ReadMode::Loose))??;
+        Some(JobState { id: job.id(), status: JobStatus::Done, result: result.value, ..JobState::default() })
+    }
+
     /// Returns whether other jobs may need a job's outcome. Whoever comes to need it writes this key again.
     pub(super) fn is_needed(&self, name: &[u8]) -> bool {
         self.read(NEEDED, name, ReadMode::Binding).is_some()

@@ -86,6 +86,7 @@ impl Reader<'_> {
             Found::Stored(job) if self.batch.is_running(job) => {
                 JobState { status: JobStatus::Running, ..state }
             }
+            Found::Stored(job) if let Some(state) = self.batch.stored_success(job) => state,
             Found::Stored(job) if job.home != Home::Failed && self.batch.keys.has_index(false) => {
                 let Some(cause) = self.fates.cause_of_end(self.batch.index, &job.name) else { return state };
                 let cause = self.batch.find(&cause, Loose);

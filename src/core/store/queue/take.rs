@@ -8,10 +8,10 @@ use bytes::Bytes;
 use super::cascades::JobVerdict;
 use super::endings::Success;
 use super::job::{Home, Job, Timing};
-use super::lookups::ReadMode::{Binding, Loose};
+use super::lookups::ReadMode::Binding;
 use super::remains::reasons;
-use super::{JobState, JobStatus, NoticeKind, Offer, QueueMachine, Step, Take, TakenJob, Timestamp};
-use crate::store::scheduler::keys::{self, CONSUMER_PREFIX, Note, RESULTS};
+use super::{NoticeKind, Offer, QueueMachine, Step, Take, TakenJob, Timestamp};
+use crate::store::scheduler::keys::{self, CONSUMER_PREFIX, Note};
 use crate::store::scheduler::{Choosing, Selection};
 use crate::store::work::TICKETS;
 use crate::store::{BATCH_ITEMS_MAX, ChosenItem, RateRoom, TakeRequest, WorkChoice};
@@ -217,11 +217,7 @@ impl QueueMachine<'_> {
 
     /// Finishes a job whose consumer is gone, if one of its tries has succeeded. Returns whether it is finished.
     fn finish_lost_job(&mut self, job: &Job) -> Step<bool> {
-        // Earlier releases store the result first, and then remove the item.
-        let Some(result) = self.batch.read(RESULTS, &job.name, Loose) else {
-            return self.finish_late_success(job);
-        };
-        let state = JobState { status: JobStatus::Done, result: result.value, ..JobState::default() };
+        let Some(state) = self.batch.stored_success(job) else { return self.finish_late_success(job) };
         self.finish(job, &Success { state, started: job.timing.started(), history: b"" })?;
         Ok(true)
     }
