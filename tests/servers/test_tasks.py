@@ -1,7 +1,6 @@
 """Workers run on etcd, which lacks some requests of a batch, and report to Sentry."""
 
 import contextlib
-import itertools
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -131,11 +130,10 @@ def test_a_worker_outlasts_compactions(client):
 
 @pytest.mark.timeout(1800)
 def test_graphs_end_rightly_although_workers_and_etcd_are_killed(client, servers, tmp_path):
-    etcd, rounds = servers("etcd"), itertools.count()
+    etcd = servers("etcd")
 
-    def restart_now_and_then():
-        if next(rounds) % 10 == 3:
-            etcd.stop()
-            etcd.start()
+    def restart_etcd():
+        etcd.stop()
+        etcd.start()
 
-    check_graphs_under_kills(client, 5000, tmp_path, {"COTERIE_URL": etcd.url}, restart_now_and_then)
+    check_graphs_under_kills(client, 5000, tmp_path, {"COTERIE_URL": etcd.url}, restart_etcd)

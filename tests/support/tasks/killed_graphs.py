@@ -23,7 +23,10 @@ def persist(call):
 
 
 def check_graphs_under_kills(client, jobs, directory, variables, disturb_store):
-    """Kill a worker and call `disturb_store` every two seconds, until so many jobs have ended."""
+    """Kill a worker every two seconds, until so many jobs have ended.
+
+    Only every fifth kill is followed by `disturb_store`, because a new leader renews the leases of the killed workers.
+    """
     shutil.copy(order_tasks.__file__, directory)
     tasks = Tasks("orders", client, result_ttl=3600)
     split, ship, close = (tasks.task(lambda *_: None, name=name) for name in ("split", "ship", "close"))
@@ -46,8 +49,9 @@ def check_graphs_under_kills(client, jobs, directory, variables, disturb_store):
             time.sleep(2)
             workers.pop(0).kill()
             workers.append(start_worker())
-            disturb_store()
             kills += 1
+            if kills % 5 == 2:
+                disturb_store()
     print(f"{jobs:,} jobs have ended, with {kills} kills of a worker")  # noqa: T201 - shown with -s
 
     declined = {order for order in orders if order % 10 == 0}
