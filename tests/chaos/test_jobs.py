@@ -31,13 +31,13 @@ class Run(NamedTuple):
     number: int
 
 
-def enqueue(tasks):
+def enqueue(tasks, jobs):
     """Store the jobs. The two halves of a line may have different tasks."""
     variants = {
         name: tasks.task(lambda *_: None, name=name) for name in ("free", "paused", "narrow", "limited")
     }
     choices = random.Random(1).choices
-    for line in range(JOBS // LINE_LENGTH):
+    for line in range(jobs // LINE_LENGTH):
         for half in (range(LINE_LENGTH // 2), range(LINE_LENGTH // 2, LINE_LENGTH)):
             [task] = choices([*variants.values()], weights=[70, 24, 3, 3])
             task.options(line=str(line)).enqueue_many((line, number) for number in half)
@@ -52,14 +52,14 @@ def read_runs(path):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.timeout(900)
-def test_no_job_is_lost_and_no_rule_is_broken(tmp_path):
+@pytest.mark.parametrize("jobs", [pytest.param(JOBS // 2, marks=pytest.mark.ci), JOBS])
+def test_no_job_is_lost_and_no_rule_is_broken(tmp_path, jobs):
     (tmp_path / "shop.py").write_text(read_program(__file__, "limited_jobs.py"))
     pauses = []
     with coterie.Cluster(3, processes=True) as cluster, contextlib.ExitStack() as stack:
         tasks = Tasks("shop", stack.enter_context(cluster.connect(timeout=30)))
-        paused = enqueue(tasks)
+        paused = enqueue(tasks, jobs)
         variables = os.environ | {"COTERIE_URL": cluster.url, "COTERIE_SECRET": cluster.secret.decode()}
         variables |= {"CONCURRENCY": str(CONCURRENCY), "RATE": str(RATE)}
 
@@ -73,8 +73,12 @@ def test_no_job_is_lost_and_no_rule_is_broken(tmp_path):
             return worker
 
         workers = [start_worker(), start_worker()]
-        while persist(tasks.queue.qsize):
+        left = jobs
+        while left:
             time.sleep(2)
+            before, left = left, persist(tasks.queue.qsize)
+            if left in (0, before):
+                continue  # the last jobs wait for the leases of killed workers, which each new leader renews
             workers.pop(0).kill()
             workers.append(start_worker())
             persist(paused.pause)
@@ -89,11 +93,11 @@ def test_no_job_is_lost_and_no_rule_is_broken(tmp_path):
         assert not tasks.failures()
 
     runs = read_runs(tmp_path / "runs")
-    print(f"{len(runs):,} runs of {JOBS:,} jobs, with {len(pauses)} kills of a worker and of the leader")
+    print(f"{len(runs):,} runs of {jobs:,} jobs, with {len(pauses)} kills of a worker and of the leader")
     lines = defaultdict(list)
     for run in runs:
         lines[run.line].append(run)
-    assert len(lines) == JOBS // LINE_LENGTH
+    assert len(lines) == jobs // LINE_LENGTH
     for line in lines.values():
         assert [number for number, _ in itertools.groupby(run.number for run in line)] == [
             *range(LINE_LENGTH)
