@@ -3,13 +3,25 @@
 `make test-mixed` runs it. `COTERIE_PYTHON_BEFORE` names a Python with the release.
 """
 
+import contextlib
 import json
 import os
 import subprocess
 import sys
 
-from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
+import pytest
+
+import coterie
+from support.tasks.workers import Shop
 from support.waiting import TIMEOUT, eventually
+
+
+@pytest.fixture
+def shop(tmp_path):
+    """Its member is held in the last format that gives jobs to the release."""
+    options = {"listen": "127.0.0.1:0", "data_dir": tmp_path / "data", "format_version": 11}
+    with coterie.Member("a", **options) as member, contextlib.ExitStack() as stack:
+        yield Shop(member, tmp_path, stack)
 
 
 def test_a_worker_of_the_release_is_listed_with_its_job(shop, monkeypatch):
