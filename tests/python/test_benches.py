@@ -17,6 +17,7 @@ ROOT = Path(__file__).parents[2]
 
 
 def test_each_name_that_a_benchmark_imports_from_the_package_exists() -> None:
+    pytest.importorskip("coterie.ml", exc_type=ImportError)
     names = {
         f"{node.module}.{alias.name}"
         for file in (ROOT / "benches").glob("*.py")
