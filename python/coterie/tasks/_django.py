@@ -58,7 +58,7 @@ from coterie.tasks._store import (
     local_address,
     worker_client,
 )
-from coterie.tasks._values import decoded, to_json
+from coterie.tasks._values import decode_result, decoded, to_json
 
 _log = logging.getLogger("coterie.tasks")
 # A result's id is the name of its queue, a hyphen and 32 digits. Django promises fewer than 64 characters.
@@ -336,7 +336,7 @@ class _QueueStore(JobStore):
         tries = self._tries(details, history.get("tries", []))
         result = self.result(task, name, job, _STATUSES[state.status], tries)
         if state.result:
-            _set(result, _return_value=json.loads(state.result))
+            _set(result, _return_value=decode_result(state.result))
         return result
 
     def _tries(self, job: JobDetails, tries: list[dict[str, Any]]) -> list[dict[str, Any]]:

@@ -42,6 +42,11 @@ async def echo_later(*args, **kwargs):
 
 
 @task
+def count_by_number():
+    return {"totals": {1: 20}, "~odd": {"~key": 1}}
+
+
+@task
 def fail(name):
     raise {"ValueError": ValueError, "SystemExit": SystemExit, "KeyboardInterrupt": KeyboardInterrupt}[name](
         "no"
@@ -176,6 +181,10 @@ def test_the_context_and_the_result_count_the_tries():
     assert [error.traceback[-2] for error in result.errors] == ["1", "2"]
     assert len(finished(succeed_in.enqueue(9)).errors) == 4
     assert finished(fail.using(backend="patient", queue_name="any").enqueue("ValueError")).attempts == 3
+
+
+def test_a_result_keeps_its_keys_as_with_the_immediate_backend():
+    assert finished(count_by_number.enqueue()).return_value == count_by_number.call()
 
 
 def test_a_failure_outlasts_its_history(coterie_tasks):
