@@ -24,8 +24,8 @@ import psutil
 import coterie
 from coterie._cluster.recipes.queues.items import claim_of, mark_ended
 from coterie._cluster.recipes.queues.messages import Consumed
-from coterie._cluster.recipes.queues.workers import BatchTaker
 from coterie.tasks import Tasks
+from coterie.tasks._taking import Taker
 
 LINE_LENGTH = 10
 TAKES = 200
@@ -100,8 +100,8 @@ def measure(tasks: Tasks, count: int, cluster: coterie.Cluster) -> None:
 def time_takes(tasks: Tasks) -> list[float]:
     times = []
     with tasks._store.worker_queue() as queue:  # noqa: SLF001 - the request that a worker sends
-        taker = BatchTaker(queue)
-        [item] = taker.take(1)
+        taker = Taker(queue)
+        _, [item] = taker.exchange((), 1)
         for _ in range(TAKES):
             start = time.perf_counter()
             _, [taken] = taker.exchange([claim_of(item).end(Consumed(), 1)], 1)

@@ -20,6 +20,7 @@ mod errors;
 mod forks;
 mod guard;
 mod interpreter;
+mod journal;
 mod logger;
 mod pool;
 mod routing;
@@ -77,6 +78,8 @@ mod _coterie {
     use super::cluster::simulated::PySimulatedCluster;
     #[pymodule_export]
     use super::forks::{forks_generation, forks_note_hooks, forks_sleep, forks_watch};
+    #[pymodule_export]
+    use super::journal::Journal;
     #[pymodule_export]
     use super::pool::{
         PoolCore, PoolEncoder, PoolFunction, PoolJob, PoolListener, PoolMap, PoolWorkerChannel,

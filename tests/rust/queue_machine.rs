@@ -45,7 +45,15 @@ fn with_abandoned_cascades(seed: u64) -> Setup {
 
 #[test]
 fn members_agree_with_the_twin() {
-    let events = ["absorbed", "earlier child", "handler", "coterie:cycle", "coterie:lost", "end: TooLate"];
+    let events = [
+        "absorbed",
+        "earlier child",
+        "handler",
+        "coterie:cycle",
+        "coterie:lost",
+        "end: TooLate",
+        "start ahead",
+    ];
     run(on_members, 0..12, &events);
 }
 

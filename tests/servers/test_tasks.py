@@ -8,11 +8,11 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import coterie
-from coterie._cluster.recipes.queues.workers import BatchTaker
 from coterie.tasks import Tasks
 from support.programs import read_program
 from support.tasks.graphs import check_random_graph, keys_left
 from support.tasks.killed_graphs import check_graphs_under_kills
+from support.tasks.tries import take_items
 from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
 from support.waiting import eventually
 
@@ -94,11 +94,13 @@ def test_workers_that_compete_for_jobs_waste_no_turn(client):
     tasks = Tasks("turns", client)
     task = tasks.task(abs, rate=6, per=600)
     with contextlib.ExitStack() as stack, ThreadPoolExecutor(3) as threads:
-        takers = [BatchTaker(stack.enter_context(tasks._store.worker_queue())) for _ in range(3)]
+        queues = [stack.enter_context(tasks._store.worker_queue()) for _ in range(3)]
 
         def take_and_finish():
             return [
-                item.done() for items in threads.map(lambda taker: taker.take(1), takers) for item in items
+                item.done()
+                for items in threads.map(lambda queue: take_items(queue, 1), queues)
+                for item in items
             ]
 
         for number in range(6):

@@ -7,12 +7,13 @@
 # A program's process: `_batches` turns calls into commands, and `_records` presents what is known of jobs.
 # The worker's process: `_worker` has a thread for each process, which `_processes` starts and watches by a `_plans.StartupPlan`.
 # `_planning` makes that plan.
-# `_dispatching` takes the jobs for their slots. `_settling` begins each try and stores its end, of which `_events` tells
-# the log and `_metrics`. `_schedules` enqueues periodic jobs.
+# That thread runs `_job_loop`: `_taking` takes jobs, and `_settling` begins each try and stores its end, of which `_events`
+# tells the log and `_metrics`. `_holdings` follows a process's tries, and `_pace` decides how many it takes ahead.
+# `_isolation` finds the job that has killed a shared process, `_bursts` ends a burst, and `_schedules` enqueues periodic jobs.
 # `_obstacles` delays the jobs that cannot start here, and `_counts` tells why the others wait.
 # A job's process: `_child` is its main function, `_shared_child` fills several slots, and `_running` calls hooks and task.
 # `_current` is what the task sees of its try.
-# `_protocol` has the messages between the two.
+# `_protocol` has the messages between the two, and the journal in their shared memory.
 # `_draining` runs jobs in the process of a test. `_framework` has what workers and drains do for Django, and the modules
 # `_django…` are the backend for `django.tasks`.
 # `_logs` sets up the logging of both kinds of process.

@@ -5,28 +5,31 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
+import functools
 import threading
 from collections.abc import Coroutine, Sequence
 from typing import Any
 
 from coterie._base.system import signals, trees
 from coterie._cluster.connect.hosting import never_host
+from coterie._coterie import Journal
 from coterie.tasks import _framework as framework
-from coterie.tasks._protocol import End, StageChange, WorkerConnection
-from coterie.tasks._running import Outcome, Scope, Stage, outcome_of, run
+from coterie.tasks._protocol import ClaimedJob, WorkerConnection
+from coterie.tasks._running import Outcome, Scope, outcome_of, run
 from coterie.tasks._shared_child import SharedChild
 from coterie.tasks._stacks import Place, StackServer
-from coterie.tasks._store import Attempt, JobCall, JobStore
+from coterie.tasks._store import JobStore
 
 
 def main(numbers: Sequence[int], store: JobStore | None = None) -> None:
     """Run jobs until the worker has no more. `store` is given if this process was forked."""
     never_host()  # this process is killed at a job's time limit
-    pipe, stacks = trees.enter(numbers)
+    messages, stacks, *journal = trees.enter(numbers)
     # The loop exists before the import, because a module may bind its clients to the current loop.
     runner = asyncio.Runner()
-    with pipe:
-        _Child(WorkerConnection(pipe), loop := runner.get_loop(), StackServer(stacks)).serve(store)
+    with trees.Pipe(messages) as pipe:
+        worker = WorkerConnection(pipe, Journal(journal))
+        _Child(worker, loop := runner.get_loop(), StackServer(trees.Pipe(stacks))).serve(store)
     if not loop.is_closed():
         runner.close()
 
@@ -75,43 +78,37 @@ class _Child:
         worker = self._worker
         worker.refuse_calls()
         worker.send_ready()
-        while (attempts := self._next_attempts()) is not None:
-            [attempt] = attempts
+        while (job := self._next_job()) is not None:
+            if worker.plan.forwards:
+                worker.accept_calls(worker.receive_reply)
             if framework.is_loaded():
                 framework.before_job(self._loop_runner)
                 context.run(framework.prepare_context)
-            outcome = self._run_job(store, attempt, Scope(self._run, context))
+            outcome = self._run_job(store, job, Scope(self._run, context))
             signals.cancel_alarm()  # it would kill the next job
             if self._loop.is_closed():  # by a task that took it for its own
                 self._loop = asyncio.new_event_loop()
                 asyncio.set_event_loop(self._loop)
             if worker.plan.forwards:
                 worker.refuse_calls()  # a thread of the job would otherwise take the next job for its reply
-            worker.send_after_output([End(attempt.job, outcome)])
+            worker.end(job, outcome)
+            worker.settle_if_low()
             if framework.is_loaded():
                 framework.after_job(self._loop_runner)
 
-    def _run_job(self, store: JobStore, attempt: Attempt, scope: Scope) -> Outcome:
-        has_started = False
+    def _run_job(self, store: JobStore, job: ClaimedJob, scope: Scope) -> Outcome:
+        self._stacks.places = {job.attempt.job: Place(threading.get_ident(), lambda: scope.awaited)}
+        return run(store, job.attempt, scope, functools.partial(self._worker.note_stage, job))
 
-        def report(call: JobCall, stage: Stage) -> None:
-            nonlocal has_started
-            job = attempt.job
-            progress = StageChange(job, stage) if has_started else self._worker.start_of(job, call, stage)
-            self._worker.send_progress([progress])
-            has_started = True
-
-        self._stacks.places = {attempt.job: Place(threading.get_ident(), lambda: scope.awaited)}
-        return run(store, attempt, scope, report)
-
-    def _next_attempts(self) -> list[Attempt] | None:
-        """Wait for the worker. Meanwhile the loop runs, so that connection pools notice what their servers do."""
-        if self._loop_runner is not None or asyncio.all_tasks(self._loop):
-            self._run(trees.readable(self._worker.pipe))
-        attempts: list[Attempt] | None = self._worker.receive()[1]
-        if self._worker.plan.forwards:
-            self._worker.accept_calls(self._worker.receive_reply)
-        return attempts
+    def _next_job(self) -> ClaimedJob | None:
+        """Wait for a job. Meanwhile the loop runs, so that connection pools notice what their servers do."""
+        worker = self._worker
+        while (job := worker.claim()) is None:
+            if self._loop_runner is not None or asyncio.all_tasks(self._loop):
+                self._run(trees.readable(worker.pipe))
+            if worker.receive()[0] == "stop":
+                break
+        return job
 
     def _run(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         self._loop_runner = self._run

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import bisect
 import itertools
-from queue import Empty
+from collections.abc import Sequence
 
 from coterie._base import simulated
 from coterie._cluster.client.connections import origin_of
 from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.client.threads import owner
-from coterie._cluster.recipes.queues.messages import JobDetails
+from coterie._cluster.recipes.queues.messages import Ahead, EndResult, JobDetails, TryEnd
 from coterie._cluster.recipes.queues.queues_sync import WorkItem, consumer_of
 from coterie.tasks._store import JobStore
+from coterie.tasks._taking import Taker
 from coterie.tasks._tested_jobs import is_testing, tested_items
 
 #: A list of at least this many jobs is not read again for each job, because that would take quadratic time.
@@ -21,20 +22,13 @@ REREAD_MAX = 100
 _CHOICE_MIN, _CHOICE_MAX = 128, 1 << 15
 
 
-class AllJobs:
+class AllJobs(Taker):
     """All jobs of a store."""
 
     def __init__(self, store: JobStore, *, ignores_rates: bool) -> None:
         self.store = store
         # A job may register further tasks, so the drain takes those that it does not list, too.
-        self.queue = store.worker_queue(takes_all=True, ignores_rates=ignores_rates)
-
-    def take(self) -> WorkItem | None:
-        """Take the first job that is due."""
-        try:
-            return self.queue.get(timeout=0)
-        except Empty:
-            return None
+        super().__init__(store.worker_queue(takes_all=True, ignores_rates=ignores_rates))
 
     def count(self) -> int:
         """Return the number of jobs."""
@@ -56,8 +50,25 @@ class TestedJobs(AllJobs):
         self._known: set[str] = set()
         self._line_priorities: dict[str, int] = {}
         self._numbers = itertools.count()
+        self._is_empty = False
 
-    def take(self) -> WorkItem | None:
+    def exchange(
+        self, ends: Sequence[TryEnd], most: int, _ahead: Ahead | None = None
+    ) -> tuple[Sequence[EndResult], list[WorkItem]]:
+        # Two requests, because an end may add a job to choose from.
+        if ends:
+            return super().exchange(ends, 0)
+        item = self._take() if most else None
+        self._is_empty = item is None
+        return (), [] if item is None else [item]
+
+    def may_have_jobs(self) -> bool:
+        return not self._is_empty
+
+    def look_again(self) -> None:
+        self._is_empty = False
+
+    def _take(self) -> WorkItem | None:
         consumer = consumer_of(self.queue)
         self._add_new_jobs()
         end = _CHOICE_MIN

@@ -23,6 +23,7 @@ from coterie.exceptions import CoterieError, TaskError
 from coterie.tasks import _framework as framework
 from coterie.tasks._counts import log_jobs_left
 from coterie.tasks._drained_jobs import REREAD_MAX, AllJobs, jobs_to_drain
+from coterie.tasks._job_loop import LocalRunner, run_jobs
 from coterie.tasks._running import Outcome, Scope, exceeded, postponement, run, within_limit
 from coterie.tasks._settling import Settler
 from coterie.tasks._store import JobCall, JobStore
@@ -95,26 +96,37 @@ class Drain:
                 log_jobs_left(store)
 
     def _run_from(self, sources: Sequence[AllJobs], new_scope: Callable[[], LocalScope]) -> None:
-        settlers = {it.store: Settler(it.store, it.queue, self._stopped, skips_delays=True) for it in sources}
+        settlers = {it.store: Settler(it.store, it, self._stopped, skips_delays=True) for it in sources}
         self._tries_left += sum(source.count() * source.store.tries for source in sources)
         with new_scope() as scope:
             for store in self._stores:
                 for hook in store.process_hooks:
                     scope.enter(hook)
             while not self._stopped.is_set():
-                has_taken = False
-                for source in sources:
-                    if (item := source.take()) is None:
-                        continue
-                    store = source.store
-                    settlers[store].run(item, functools.partial(self._run_one, store, new_scope()))
-                    has_taken = True
-                if self._tries_left < 0 and self._skips_delays:
+                has_run = [self._run_queue(*each, new_scope) for each in settlers.items()]
+                if self._is_endless():
                     raise TaskError(
                         f"jobs are left after {_TRIES_MAX:,} tries: a task keeps enqueuing or postponing"
                     )
-                if not (has_taken or (self._skips_delays and self._end_next_delay(sources))):
+                # A job may have enqueued into a queue that came before its own.
+                if not (any(has_run[1:]) or (self._skips_delays and self._end_next_delay(sources))):
                     return
+
+    def _run_queue(self, store: JobStore, settler: Settler, new_scope: Callable[[], LocalScope]) -> bool:
+        """Run the jobs of one queue until none can start, and return whether there were any."""
+        begun = settler.begun
+        is_empty = threading.Event()
+        settler.taker.look_again()
+        run_jobs(
+            LocalRunner(settler, lambda current: self._run_one(store, new_scope(), current)),
+            settler,
+            lambda: not (is_empty.is_set() or self._stopped.is_set() or self._is_endless()),
+            lambda _: is_empty.set(),
+        )
+        return settler.begun != begun
+
+    def _is_endless(self) -> bool:
+        return self._tries_left < 0 and self._skips_delays
 
     def _run_one(self, store: JobStore, scope: LocalScope, current: Try) -> Outcome:
         outcome = scope.run_try(store, current, lambda: None)

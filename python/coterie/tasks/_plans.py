@@ -62,6 +62,10 @@ class StartupPlan:
     slots: int = 1
     #: The time limit of tasks that have none of their own.
     time_limit: float | None = None
+    #: After how many jobs the process is replaced.
+    max_jobs: int | None = None
+    #: Whether it takes short jobs before it can start them.
+    takes_ahead: bool = False
     _receiver: Receiver | None = None
 
     def load(self) -> JobStore:

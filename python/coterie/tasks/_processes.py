@@ -11,34 +11,39 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from math import inf
 from typing import Any, NamedTuple
 
 from coterie._base.borrowed import stdlib
 from coterie._base.system import trees
+from coterie._coterie import Journal
 from coterie.exceptions import WorkerDiedError
 from coterie.tasks import _child
+from coterie.tasks._holdings import ANSWER_TIMEOUT, REQUEUED, Holding, Holdings
+from coterie.tasks._job_loop import Request
 from coterie.tasks._plans import StartupPlan
-from coterie.tasks._protocol import End, Progress, Start, decode_progress, encode_attempts
-from coterie.tasks._running import Outcome, Stage, exceeded, joined_trace, outcome_of
-from coterie.tasks._settling import START_DELAY, Ending
+from coterie.tasks._protocol import LOOK_INTERVAL, encode_batch
+from coterie.tasks._running import Outcome, exceeded, joined_trace, outcome_of
 from coterie.tasks._stacks import Stack, request_stacks
 from coterie.tasks._store import JobStore
+from coterie.tasks._taking import Taker
 from coterie.tasks._tries import Try
 
 _log = logging.getLogger("coterie.tasks")
 # Seconds that a process gets to exit after its hooks have ended. It waits for the threads that its jobs have left.
 _EXIT_TIMEOUT = 5.0
-# Seconds that a process gets to begin a job, which may need an import, and to end its hooks.
-_ANSWER_TIMEOUT = 300.0
 # In a process with several slots: the seconds after a job's time limit in which a canceled coroutine can end, and those
 # in which the other jobs can end before their process is killed.
 _CANCEL_TIMEOUT = 1.0
 _NEIGHBOR_TIMEOUT = 5.0
-#: Seconds between two looks for running jobs that are canceled.
-STOP_INTERVAL = 0.25
+# The least seconds between two looks at the deadlines of several slots. Otherwise, each job could cause a look at all.
+_CHECK_INTERVAL = 0.01
+# Seconds after which a job that was taken ahead no longer starts, even if this process could not withdraw it.
+_START_TIMEOUT = 0.045
+# The longest wait in seconds. It is only a bound for the system's call.
+_WAIT_MAX = 3600.0
 # The bytes that a pipe holds on every system, with a margin.
 _PIPE_BYTES = 4096
 # Held while a process starts, so that no forked process inherits the descriptors of one that is half started.
@@ -54,42 +59,18 @@ class Loss(NamedTuple):
     is_explained: bool
 
 
-@dataclass
-class Report:
-    """What has happened in a process."""
-
-    #: The tries that have now run for `START_DELAY`, if the store keeps histories.
-    still_running: list[Try] = field(default_factory=list)
-    endings: list[Ending] = field(default_factory=list)
-    loss: Loss | None = None
-
-
-@dataclass(slots=True)
-class _Slot:
-    current: Try
-    deadline: float
-    limit: float = _ANSWER_TIMEOUT
-    stage: Stage = "not started"
-    has_started: bool = False
-    #: When to report that the try still runs.
-    report_at: float = inf
-
-
 class JobProcess:
     """A process that runs `slots` jobs at a time.
 
-    One thread owns it, and follows it with `next_report`. Other threads may call `submit`, `stop_job`, `request_stop` and `kill`.
+    One thread owns it, and runs its loop. A thread of its own answers it and enforces its deadlines, even while a request
+    waits for the store. Other threads may call `stop_job`, `wake` and `kill`.
     """
 
     def __init__(self, store: JobStore, plan: StartupPlan) -> None:
         self._store = store
         self._plan = plan
         self.slots = plan.slots
-        #: How many jobs this process has been given, without those that could not start.
-        self.jobs = 0
         self.is_alive = True
-        #: False while a job is past its time limit, and once the process has ended or was asked to.
-        self.accepts_jobs = True
         #: Why the process has ended, if it died before it was given any job.
         self.early_death = ""
         #: After `prepare`: why the tasks could not be imported, and the warnings about the program's settings.
@@ -97,35 +78,47 @@ class JobProcess:
         #: Names the globals that differ from the program's, if the process has refused to start for that.
         self.refusal = ""
         self.warnings: Sequence[str] = ()
-        # Guards the slots, `jobs` and `accepts_jobs`.
+        self._journal = Journal()
+        # Guards the following attributes.
         self._lock = threading.Lock()
-        self._running: dict[str, _Slot] = {}
-        self._was_used = False
-        # The bytes that were sent since the process was last known to have read everything.
+        self._holdings = Holdings(self._journal, plan.slots, reports_starts=store.keeps_history)
+        # False while a job is past its time limit, and once the process has ended or was asked to.
+        self._accepts_jobs = True
+        self._loss: Loss | None = None
+        # The rings of the bell that the latest request includes, and the slots for which it has taken jobs.
+        self._rings = 0
+        self._free = 0
+        # Ends the owner's wait for the queue.
+        self._interrupt: Callable[[], object] | None = None
+        # The bytes that were sent since the process was last known to have read everything, and the last batch's number.
         self._unread = 0
-        self._last_sent = ""
+        self._last_batch = 0
         # With one slot, nothing is canceled, and so there is nothing to wait for at a time limit.
         self._grace = _CANCEL_TIMEOUT if plan.slots > 1 else 0.0
         self._has_overdue_job = False
+        self._is_aborted = False
         # When to look at the deadlines.
         self._check_at = 0.0
         self._stop_deadline = inf
         # Held while sending, so that no thread writes to a descriptor that another has closed.
         self._sending = threading.Lock()
+        # Sends the messages that may not fit into the pipe, in their order.
+        self._sender = ThreadPoolExecutor(1, "coterie-sender")
+        self._follower = threading.Thread(target=self._follow, name="coterie-process", daemon=True)
         with _starting, contextlib.ExitStack() as on_error:
             self._tree = trees.ProcessTree()
             on_error.callback(self._tree.close)
             self._connection, theirs = multiprocessing.Pipe()
             self._stacks, their_stacks = multiprocessing.Pipe()
             with theirs, their_stacks:
-                self._process = self._start([theirs, their_stacks])
+                self._process = self._start([theirs.fileno(), their_stacks.fileno(), *self._journal.files()])
             on_error.pop_all()
         self._poll = trees.waiter_for(self._connection)
 
-    def _start(self, pipes: Sequence[trees.Pipe]) -> Any:
+    def _start(self, files: Sequence[int]) -> Any:
         if self._plan.loader:
-            return self._tree.spawn(_arguments, pipes)
-        return self._tree.fork(lambda numbers: _child.main(numbers, self._store), pipes)
+            return self._tree.spawn(_arguments, files)
+        return self._tree.fork(lambda numbers: _child.main(numbers, self._store), files)
 
     def prepare(self, stopping: threading.Event) -> str:
         """Wait until the process has imported the tasks and run its hooks. Return why it could not, or ""."""
@@ -144,9 +137,10 @@ class JobProcess:
                 if self._poll(0.1):
                     kind, content = self._receive()
         except (EOFError, OSError):
-            return str(self._death())
+            return str(_death(self._end(_EXIT_TIMEOUT)))
         if kind == "ready":
             self.warnings = content
+            self._follower.start()
             return ""
         if kind == "not imported":
             self.import_error = content.reason
@@ -155,94 +149,144 @@ class JobProcess:
         self._end(_EXIT_TIMEOUT)
         return str(content.trace.rstrip())
 
-    def submit(self, tries: Sequence[Try]) -> bool:
-        """Start some tries without waiting for the process. Return False if it accepts no jobs."""
-        message = encode_attempts([each.attempt for each in tries])
-        deadline = time.monotonic() + _ANSWER_TIMEOUT
-        with self._lock:
-            if not self.accepts_jobs:
-                return False
-            for current in tries:
-                self._running[current.attempt.job] = _Slot(current, deadline)
-            self.jobs += len(tries)
-            self._was_used = True
-            self._unread += len(message)
-            self._last_sent = tries[-1].attempt.job
-            may_block = self._unread > _PIPE_BYTES
-        if may_block:  # the caller also serves other processes
-            self._send_later(message)
-        else:
-            self._send(message)
-        return True
+    # The owner's loop
 
-    def next_report(self) -> Report:
-        """Wait until something happens to a job, or the process has ended."""
-        report = Report()
+    def request(self) -> Request:
+        """Return the ends of the tries so far, and what the process has room for."""
+        holdings = self._holdings
+        self._rings = self._journal.rings()
+        with self._lock:
+            holdings.read()
+            holdings.withdraw_if_late()
+            endings, holdings.endings = holdings.endings, []
+            left = (self._plan.max_jobs or inf) - holdings.count if self.is_alive else 0
+            room = left if self._accepts_jobs else 0
+            self._free = int(max(min(self.slots - len(holdings.held), room), 0))
+            ahead = holdings.pace.ahead(holdings.count_unclaimed(), room - self._free)
+            return Request(
+                endings,
+                bool(holdings.held),
+                left > 0,
+                self._free,
+                ahead if self._plan.takes_ahead else None,
+                holdings.pop_still_running(),
+            )
+
+    def submit(self, tries: Sequence[Try]) -> None:
+        """Pass some tries on without waiting for the process."""
+        if not tries:
+            return
+        is_ahead = len(tries) > max(self._free, self.slots - len(self._holdings.held))
+        start_by = Journal.now() + _START_TIMEOUT if is_ahead else inf
+        message = encode_batch([current.attempt for current in tries], self._holdings.next_number, start_by)
+        with self._lock:
+            if not self._accepts_jobs:
+                self._holdings.endings += [(current, REQUEUED) for current in tries]
+                return
+            if self._holdings.latest_entry >= self._last_batch:
+                self._unread = 0
+            self._unread += len(message)
+            self._last_batch = self._holdings.next_number
+            self._holdings.add(tries, is_ahead=is_ahead)
+            if self._unread > _PIPE_BYTES:
+                self._sender.submit(self._send, message)
+                return
+        self._send(message)
+
+    def wait(self) -> None:
+        """Wait until the process rings, or something else may have changed its request."""
+        self._journal.wait(self._rings, self._seconds_until_due())
+
+    def await_jobs(self, taker: Taker, stopping: threading.Event) -> None:
+        """Do as `wait` does, but also wait for a job that can start."""
+        self._interrupt = taker.interrupt
+        self._journal.ask_for_message(True)
         try:
-            while self.is_alive and not (report.endings or report.still_running):
-                # Nothing wakes this thread when another one gives a job a deadline, so it does not wait long.
-                if has_message := self._poll(min(max(self._check_at - time.monotonic(), 0), STOP_INTERVAL)):
-                    kind, content = self._receive()
-                    if kind == "stopped":
-                        self._await_exit()
-                        break
-                    if kind == "progress":
-                        self._note_progress(decode_progress(content), report)
-                # A single job may have ended in time, and its `End` be next. Several jobs may never stop sending.
-                is_due = self._has_overdue_job or time.monotonic() >= self._check_at
-                if is_due and (self.slots > 1 or not has_message):
-                    self._check_deadlines(report)
-        except (EOFError, OSError):
-            self._note_death(report)
-        return report
+            taker.await_jobs(
+                self._seconds_until_due(), lambda: self._journal.rings() != self._rings or stopping.is_set()
+            )
+        finally:
+            self._interrupt = None
+            self._journal.ask_for_message(False)
+
+    def _seconds_until_due(self) -> float:
+        with self._lock:
+            return min(self._holdings.seconds_until_due(), _WAIT_MAX)
+
+    def pop_loss(self) -> Loss | None:
+        """Return the tries that were running when a process with several slots has ended."""
+        loss, self._loss = self._loss, None
+        return loss
+
+    def stop(self) -> None:
+        """Let the process run the ends of its hooks, and wait for its exit. If it still has jobs, kill it."""
+        with self._lock:
+            self._stop_deadline = Journal.now() + ANSWER_TIMEOUT
+            self._accepts_jobs = False
+            is_busy = bool(self._holdings.held)
+        if is_busy:
+            self.kill()
+        elif self.is_alive:
+            self._sender.submit(self._send, pickle.dumps(("stop", None)))
+        if self._follower.ident is not None:
+            self._follower.join()
+        elif self.is_alive:
+            self._end(0)
+        self._sender.shutdown(cancel_futures=True)
+
+    # Other threads
+
+    def wake(self) -> None:
+        """End the owner's wait."""
+        self._journal.ring()
+        if (interrupt := self._interrupt) is not None:
+            interrupt()
 
     def stop_job(self, job: str) -> None:
         """Let the time limit of a job end now, if it has started here."""
         with self._lock:
-            if (slot := self._running.get(job)) is None or not slot.has_started:
-                return
-            is_first_request = slot.deadline > time.monotonic()
-            slot.deadline = min(slot.deadline, time.monotonic())
-            self._check_at = 0.0
-        if is_first_request and self.slots > 1:
-            self._send_later(pickle.dumps(("cancel", job)))
-
-    def request_stop(self) -> None:
-        """Ask a process without jobs to run the ends of its hooks, and exit."""
-        with self._lock:
-            if self._stop_deadline < inf:
-                return
-            self._stop_deadline = time.monotonic() + _ANSWER_TIMEOUT
-            self.accepts_jobs = False
-        self._send(pickle.dumps(("stop", None)))
-
-    def stop(self) -> None:
-        """Do as `request_stop` does, and wait for the exit."""
-        if self._running:
-            self.abandon()
-        self.request_stop()
-        while self.is_alive:
-            self.next_report()
-
-    def abandon(self) -> list[Try]:
-        """End the process at once, and return the tries whose ends were not reported."""
-        if self.is_alive:
-            self._end(0)
-        return [slot.current for slot in self._clear_slots()]
+            self._holdings.read()
+            now = Journal.now()
+            for holding in self._holdings.held.values():
+                if holding.current.attempt.job == job and holding.has_started and holding.deadline > now:
+                    holding.deadline = now
+                    self._check_at = 0.0
+                    if self.slots > 1 and self._stop_deadline == inf:
+                        self._sender.submit(self._send, pickle.dumps(("cancel", job)))
 
     def kill(self) -> None:
-        """Kill the process at once."""
+        """Kill the process at once. That costs its jobs no try."""
+        self._is_aborted = True
         if self.is_alive:
             self._process.kill()
 
     # Messages
 
+    def _follow(self) -> None:
+        try:
+            while self.is_alive:
+                # Nothing wakes this thread when another one learns of a deadline, so it does not wait long.
+                kind = self._receive()[0] if self._poll(self._seconds_until_check()) else ""
+                if kind == "stopped":
+                    self._await_exit()
+                    break
+                with self._lock:
+                    self._holdings.read()
+                if kind == "look" and self._journal.rings() != self._rings:
+                    self.wake()
+                if self._has_overdue_job or not self._seconds_until_check():
+                    self._check_deadlines()
+        except (EOFError, OSError):
+            self._note_death()
+        finally:
+            if self.is_alive:  # after an error of this thread
+                self._process.kill()
+                self._note_death()
+            self.wake()
+
     def _send(self, message: bytes) -> None:
         with self._sending, contextlib.suppress(OSError):  # `next_report` notices the death
             self._connection.send_bytes(message)
-
-    def _send_later(self, message: bytes) -> None:
-        threading.Thread(target=self._send, args=[message], name="coterie-sender", daemon=True).start()
 
     def _receive(self) -> tuple[str, Any]:
         kind, content = self._connection.recv()
@@ -259,137 +303,104 @@ class JobProcess:
             reply = error
         self._send(pickle.dumps(("reply", reply)))
 
-    def _note_progress(self, progress: list[Progress], report: Report) -> None:
-        ends = []
-        for event in progress:
-            if isinstance(event, End):
-                ends.append(event)
-            elif isinstance(event, Start):
-                self._note_start(event)
-            else:
-                self._running[event.job].stage = event.stage
-        if not ends:
-            return
-        with self._lock:
-            for job, outcome in ends:
-                if job == self._last_sent:
-                    self._unread = 0
-                slot = self._running.pop(job)
-                if not slot.has_started:
-                    self.jobs -= 1
-                report.endings.append((slot.current, outcome))
-
-    def _note_start(self, start: Start) -> None:
-        now = time.monotonic()
-        slot = self._running[start.job]
-        slot.has_started = True
-        slot.stage = start.stage
-        slot.limit = start.limit or inf
-        slot.deadline = now + slot.limit
-        if self._store.keeps_history:
-            slot.report_at = now + START_DELAY
-        self._check_at = min(self._check_at, slot.deadline + self._grace, slot.report_at)
-        slot.current.note_start(start.task, start.tries)
-
     # Deadlines
 
-    def _check_deadlines(self, report: Report) -> None:
+    def _seconds_until_check(self) -> float:
+        check_at = min(self._check_at, self._holdings.first_deadline + self._grace, self._stop_deadline)
+        return min(max(check_at - Journal.now(), 0), LOOK_INTERVAL)
+
+    def _check_deadlines(self) -> None:
         """Kill the process if a job has outlasted its time limit, because a thread cannot be stopped otherwise."""
-        now = time.monotonic()
+        now = Journal.now()
         if now >= self._stop_deadline:
             self._await_exit()
             return
+        holdings = self._holdings
         with self._lock:
-            slots = [*self._running.values()]
-            overdue = [slot for slot in slots if now >= slot.deadline + self._grace]
+            if any(now >= holding.deadline + self._grace for holding in holdings.held.values()):
+                holdings.withdraw()  # before the last look, so that no job begins in a process that is to be killed
+            holdings.read()
+            held = [*holdings.held.values()]
+            overdue = [holding for holding in held if now >= holding.deadline + self._grace]
+            is_changed = bool(holdings.endings) or self._has_overdue_job != bool(overdue)
             self._has_overdue_job = bool(overdue)
-            self.accepts_jobs = not overdue and self._stop_deadline == inf
-        kill_at = min((slot.deadline + _NEIGHBOR_TIMEOUT for slot in overdue), default=inf)
-        if overdue and (len(overdue) == len(slots) or now >= kill_at):
-            self._kill_at_time_limit(overdue, report)
-            return
-        check_at = min(now + _ANSWER_TIMEOUT, kill_at, self._stop_deadline)
-        for slot in slots:
-            if now >= slot.report_at:
-                slot.report_at = inf
-                report.still_running.append(slot.current)
-            if now < slot.deadline + self._grace:
-                check_at = min(check_at, slot.deadline + self._grace, slot.report_at)
-        # Without a least interval, each of many jobs could cause a look at all the others.
-        self._check_at = max(check_at, now + START_DELAY) if self.slots > 1 else check_at
+            self._accepts_jobs = not overdue and self._stop_deadline == inf
+            kill_at = min((holding.deadline + _NEIGHBOR_TIMEOUT for holding in overdue), default=inf)
+            later = [
+                holding.deadline + self._grace for holding in held if now < holding.deadline + self._grace
+            ]
+            check_at = min(now + ANSWER_TIMEOUT, kill_at, *later)
+            self._check_at = max(check_at, now + _CHECK_INTERVAL) if self.slots > 1 else check_at
+            holdings.first_deadline = inf
+        if is_changed:
+            self.wake()
+        if overdue and (len(overdue) == len(held) or now >= kill_at):
+            self._kill_at_time_limit(overdue)
 
-    def _kill_at_time_limit(self, overdue: list[_Slot], report: Report) -> None:
-        stacks = request_stacks(self._stacks, [slot.current.attempt.job for slot in overdue])
-        self._end(0)
+    def _kill_at_time_limit(self, overdue: list[Holding]) -> None:
+        stacks = request_stacks(self._stacks, [holding.current.attempt.job for holding in overdue])
+        self._kill_and_reap(0)
         outcomes = {
-            slot.current: _outcome_of_time_limit(slot, stack)
-            for slot, stack in zip(overdue, stacks, strict=True)
+            holding.current: _outcome_of_time_limit(holding, stack)
+            for holding, stack in zip(overdue, stacks, strict=True)
             if self.slots == 1
             or not stack.is_waiting  # otherwise, another job may have blocked the event loop
         }
-        report.endings += outcomes.items()
-        if others := [slot.current for slot in self._clear_slots() if slot.current not in outcomes]:
-            cause = "the job's process was killed at a time limit"
-            report.loss = Loss(others, cause, is_explained=bool(outcomes))
+        self._close(
+            lambda holding: outcomes.get(holding.current), "the job's process was killed at a time limit"
+        )
 
     # The end of the process
 
-    def _note_death(self, report: Report) -> None:
-        error = self._death()
-        slots = self._clear_slots()
-        if not self._was_used and self._stop_deadline == inf:
+    def _note_death(self) -> None:
+        error = _death(self._kill_and_reap(_EXIT_TIMEOUT))
+        if self._holdings.count_unclaimed() == self._holdings.next_number and self._stop_deadline == inf:
             self.early_death = str(error)
-        if self.slots == 1:
-            for slot in slots:
-                report.endings.append(
-                    (slot.current, outcome_of(slot.stage, error)._replace(is_interrupted=True))
-                )
-        elif slots:
-            report.loss = Loss([slot.current for slot in slots], str(error), is_explained=False)
+        self._close(
+            lambda holding: self._outcome_of_death(holding, error) if self.slots == 1 else None, str(error)
+        )
 
-    def _clear_slots(self) -> list[_Slot]:
-        with self._lock:
-            slots = [*self._running.values()]
-            self._running.clear()
-        return slots
+    def _outcome_of_death(self, holding: Holding, error: WorkerDiedError) -> Outcome:
+        is_final = holding.stage == "given up" or (holding.stage == "failed" and holding.current.tries == 1)
+        if self._is_aborted and not is_final:
+            return REQUEUED
+        return outcome_of(holding.stage, error)._replace(is_interrupted=True)
 
     def _await_exit(self) -> None:
         if self._end(_EXIT_TIMEOUT) is None:
             _log.warning("a job's process was killed, because a hook or a thread kept it from exiting")
 
-    def _death(self) -> WorkerDiedError:
-        status = self._end(_EXIT_TIMEOUT) or 0
-        if status < 0:
-            cause = f"was killed by signal {-status}"
-        elif status >= 1 << 31:  # Windows lists the codes of crashes in hexadecimal
-            cause = f"has crashed with status 0x{status:08X}"
-        else:
-            cause = f"has exited with status {status}"
-        return WorkerDiedError(f"the job's process {cause}")
-
     def _end(self, timeout: float) -> int | None:
+        """End a process that has no jobs, as `_kill_and_reap` does."""
+        status = self._kill_and_reap(timeout)
+        self._close(lambda _: REQUEUED, "")
+        return status
+
+    def _kill_and_reap(self, timeout: float) -> int | None:
         """Wait for the exit, and kill what is left. Return the exit status; None if the process had to be killed."""
         with self._lock:
-            self.accepts_jobs = False
+            self._accepts_jobs = False
         status = self._wait(timeout)
-        self.kill()
+        self._process.kill()
         self._tree.close()
         self._wait(None)
-        self._note_unread_starts()
-        self.is_alive = False
         with self._sending:
             self._connection.close()
         self._stacks.close()
         return status
 
-    def _note_unread_starts(self) -> None:
-        """Read what a dead process has left in the pipe, because a job with one try must not start again."""
-        with contextlib.suppress(EOFError, OSError):
-            while self._running and self._poll(0):
-                kind, content = self._connection.recv()
-                for event in decode_progress(content) if kind == "progress" else ():
-                    if isinstance(event, Start):
-                        self._running[event.job].current.note_start(event.task, event.tries)
+    def _close(self, outcome_for: Callable[[Holding], Outcome | None], cause: str) -> None:
+        """End the tries of the dead process. Those that had begun, and that get no outcome, are its `Loss`."""
+        holdings = self._holdings
+        with self._lock:
+            holdings.withdraw()
+            holdings.read()
+            outcomes = [(holding.current, outcome_for(holding)) for holding in holdings.held.values()]
+            holdings.held.clear()
+            holdings.endings += [(current, outcome) for current, outcome in outcomes if outcome is not None]
+            if lost := [current for current, outcome in outcomes if outcome is None]:
+                self._loss = Loss(lost, cause, is_explained=len(lost) < len(outcomes))
+            self.is_alive = False
 
     def _wait(self, timeout: float | None) -> int | None:
         if isinstance(self._process, subprocess.Popen):
@@ -401,9 +412,20 @@ class JobProcess:
         return status
 
 
-def _outcome_of_time_limit(slot: _Slot, stack: Stack) -> Outcome:
+def _death(status: int | None) -> WorkerDiedError:
+    status = status or 0
+    if status < 0:
+        cause = f"was killed by signal {-status}"
+    elif status >= 1 << 31:  # Windows lists the codes of crashes in hexadecimal
+        cause = f"has crashed with status 0x{status:08X}"
+    else:
+        cause = f"has exited with status {status}"
+    return WorkerDiedError(f"the job's process {cause}")
+
+
+def _outcome_of_time_limit(holding: Holding, stack: Stack) -> Outcome:
     """Return the outcome of a try whose process was killed at its time limit."""
-    outcome = outcome_of(slot.stage, exceeded(slot.limit))
+    outcome = outcome_of(holding.stage, exceeded(holding.limit))
     return outcome._replace(
         trace=joined_trace([*stack.lines, outcome.trace]),
         exception=outcome.exception and outcome.exception._replace(frames=stack.frames),

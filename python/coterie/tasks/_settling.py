@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 from coterie._cluster.client.cores import OUTAGES
 from coterie._cluster.recipes.queues.items import claim_of, mark_ended, return_later
 from coterie._cluster.recipes.queues.messages import (
+    Ahead,
     Done,
     EndResult,
     Failed,
@@ -26,8 +27,7 @@ from coterie._cluster.recipes.queues.messages import (
     TryEnd,
 )
 from coterie._cluster.recipes.queues.new_items import BATCH_MAX, REQUEST_MAX
-from coterie._cluster.recipes.queues.queues_sync import WorkItem, WorkQueue, consumer_of
-from coterie._cluster.recipes.queues.workers import BatchTaker
+from coterie._cluster.recipes.queues.queues_sync import WorkItem, consumer_of
 from coterie.exceptions import CoterieError, RequestError
 from coterie.tasks._events import Listener, TryEvent, error_of, log_end, report_to_sentry
 from coterie.tasks._obstacles import Obstacles
@@ -35,6 +35,7 @@ from coterie.tasks._records import handled_job
 from coterie.tasks._running import LOST_WORKER, Outcome
 from coterie.tasks._states import as_argument, has_ended
 from coterie.tasks._store import Attempt, JobStore
+from coterie.tasks._taking import Taker
 from coterie.tasks._texts import escape_line
 from coterie.tasks._tries import Try
 from coterie.tasks._values import decoded
@@ -58,9 +59,6 @@ _WARNINGS = {
 _T = TypeVar("_T")
 #: A try, and how it has ended.
 Ending = tuple[Try, Outcome]
-#: Sends the ends of some tries, and provides what has become of the first ones. The jobs that it has taken with the same
-#: request begin afterward, because one of them may be the next try of such a job.
-Sender = Callable[[Sequence[TryEnd]], contextlib.AbstractContextManager[Sequence[EndResult]]]
 
 
 class Settler:
@@ -70,39 +68,73 @@ class Settler:
     """
 
     def __init__(
-        self, store: JobStore, queue: WorkQueue, aborted: threading.Event, *, skips_delays: bool = False
+        self, store: JobStore, taker: Taker, aborted: threading.Event, *, skips_delays: bool = False
     ) -> None:
         self._store = store
         self._aborted = aborted
         self._skips_delays = skips_delays
         self._worker = f"{socket.gethostname()}:{os.getpid()}"
-        self.queue = queue
-        self.taker = BatchTaker(queue)
+        self.taker = taker
         self._obstacles = Obstacles(store)
-        self._consumer = consumer_of(queue)
+        self._consumer = consumer_of(taker.queue)
         self._consumer.on_obstacles = self._obstacles.log_obstacles
         self._consumer.on_reply = self._note_reply
         self.listeners: list[Listener] = [report_to_sentry, log_end]
         #: The tries that have begun and not ended, by job. The lock also guards their lists of items.
         self.running: dict[str, Try] = {}
+        #: How many jobs it has taken.
+        self.begun = 0
         self._lock = threading.Lock()
 
-    def run(self, item: WorkItem, runner: Callable[[Try], Outcome]) -> None:
-        """Run one try of a job, and store its end."""
-        if (current := self.begin(item)) is None:
-            return
+    def settle(
+        self,
+        endings: Sequence[Ending],
+        slots: int = 0,
+        ahead: Ahead | None = None,
+        still_running: Sequence[Try] = (),
+    ) -> list[Try]:
+        """Emit the events of tries and store their ends. With the last of those, take jobs, and return their tries."""
+        items: list[WorkItem] = []
         try:
-            outcome = runner(current)
+            self.store_starts(still_running)
+            ends = [(current, self._announce(current, outcome)) for current, outcome in endings]
+            batches = [*_split_into_batches(ends, lambda each: _size_of(each[1]))]
+            for batch in batches:
+                self._store.make_room(sum([_size_of(end) for _, end in batch]))
+                rest = batch
+                while rest:
+                    wanted = (slots, ahead) if batch is batches[-1] and not items else (0, None)
+                    rest = self._store_ends(rest, *wanted, items)
+            if slots and not ends:
+                items += self.taker.exchange((), slots)[1]
         except BaseException as error:
-            self._abandon(current, error)
+            for current, _ in endings:
+                self.abandon(current, error)
+            for item in items:
+                return_later(item)
             raise
-        self.end([(current, outcome)])
+        # Only now, because one of these may be the next try of a job that has just ended.
+        return self._begin_all(items)
 
     def needs_turn(self, task: str) -> bool:
         """Return whether the jobs of a task have a rate limit."""
         return task in self._store.tasks and self._store.tasks[task].rate is not None
 
     # Beginning
+
+    def _begin_all(self, items: list[WorkItem]) -> list[Try]:
+        tries: list[Try] = []
+        try:
+            for item in items:
+                if (current := self.begin(item)) is not None:
+                    tries.append(current)  # noqa: PERF401 - an error needs the earlier ones
+        except BaseException:
+            for current in tries:
+                self._return_items(current)
+            for item in items:
+                return_later(item)
+            raise
+        return tries
 
     def begin(self, item: WorkItem) -> Try | None:
         """Return the try for an item. Return None if its job is running here already, or cannot start now."""
@@ -111,6 +143,7 @@ class Settler:
         current = Try(self, item, attempt)
         current.follows_loss = job.follows_loss
         with self._lock:
+            self.begun += 1
             if (earlier := self.running.setdefault(job.id, current)) is not current:
                 earlier.items.append(item)
                 return None
@@ -120,9 +153,13 @@ class Settler:
         except OUTAGES as error:
             _log.warning("%s starts when the cluster is back: %s", job.id, error)
         finally:
-            while not is_ready and (taken := self._next_item(current)) is not None:
-                return_later(taken)
+            if not is_ready:
+                self._return_items(current)
         return current if is_ready else None
+
+    def _return_items(self, current: Try) -> None:
+        while (item := self._next_item(current)) is not None:
+            return_later(item)
 
     def _read_inputs(self, current: Try, job: TakenJob) -> bool:
         """Add to an attempt what has not come with its job. Return False if an argument was retried just now."""
@@ -188,7 +225,14 @@ class Settler:
             if notice.kind == "lost" and notice.job not in self.running:
                 self.emit(notice.job, notice.task or "job", notice.tries, LOST_WORKER, None)
 
-    def _announce(self, current: Try, outcome: Outcome) -> None:
+    def _announce(self, current: Try, outcome: Outcome) -> TryEnd:
+        """Emit the event of a try, and return the message that ends it."""
+        if current.is_stopped:
+            outcome = Outcome("canceled", returned=outcome.returned)
+        self._emit_end(current, outcome)
+        return self._end_of(current, outcome)
+
+    def _emit_end(self, current: Try, outcome: Outcome) -> None:
         if outcome.kind in ("unknown", "not started") or (outcome.kind == "postponed" and not current.tries):
             return
         attempt = current.attempt
@@ -198,30 +242,13 @@ class Settler:
         if outcome == LOST_WORKER:  # the try that has ended is the previous one
             event = self.emit(attempt.job, task, attempt.number - 1, outcome, None)
         else:
-            event = self.emit(attempt.job, task, attempt.number, outcome, now - attempt.started)
+            seconds = now - attempt.started if current.seconds is None else current.seconds
+            event = self.emit(attempt.job, task, attempt.number, outcome, seconds)
         if outcome.is_interrupted and event.error is not None and current.is_final(outcome):
             tries = [*attempt.history, current.record] if current.tries else attempt.history
             self._store.report_failure(attempt, tries, event.error)
 
     # Ending
-
-    def end(self, endings: Sequence[Ending], send: Sender | None = None) -> None:
-        """Emit the events of tries, and store their ends with few calls of `send`."""
-        try:
-            ends = []
-            for current, outcome in endings:
-                final = Outcome("canceled", returned=outcome.returned) if current.is_stopped else outcome
-                self._announce(current, final)
-                ends.append((current, self._end_of(current, final)))
-            for batch in _split_into_batches(ends, lambda each: _size_of(each[1])):
-                self._store.make_room(sum([_size_of(end) for _, end in batch]))
-                rest = batch
-                while rest:
-                    rest = self._store_ends(rest, send or self._send_only)
-        except BaseException as error:
-            for current, _ in endings:
-                self._abandon(current, error)
-            raise
 
     def _end_of(self, current: Try, outcome: Outcome) -> TryEnd:
         store, attempt = self._store, current.attempt
@@ -258,17 +285,14 @@ class Settler:
         delay = self._store.retry_delay(current.task, current.attempt.number)
         return self._consumer.retries.delay_after(current.attempt.number) if delay is None else delay
 
-    def _store_ends(self, ends: list[tuple[Try, TryEnd]], send: Sender) -> list[tuple[Try, TryEnd]]:
-        """Send some ends, and again after an outage. Return those that are still to be sent."""
+    def _store_ends(
+        self, ends: list[tuple[Try, TryEnd]], slots: int, ahead: Ahead | None, items: list[WorkItem]
+    ) -> list[tuple[Try, TryEnd]]:
+        """Send some ends, and again after an outage. Add the jobs taken to `items`. Return the ends that are left."""
         is_repeated = False
         while True:
             try:
-                with send([end for _, end in ends]) as results:
-                    answered = zip(ends, results, strict=False)
-                    others = [
-                        self._after(*each, result, is_repeated=is_repeated) for each, result in answered
-                    ]
-                    return [*filter(None, others), *ends[len(results) :]]
+                results, taken = self.taker.exchange([end for _, end in ends], slots, ahead)
             except OUTAGES as error:
                 if not is_repeated:
                     _log.warning(
@@ -278,6 +302,12 @@ class Settler:
                 if self._aborted.wait(INTERVAL):
                     self._leave_to_background(ends)
                     return []
+                slots, ahead = 0, None  # the process may have changed meanwhile
+            else:
+                items += taken
+                answered = zip(ends, results, strict=False)
+                others = [self._after(*each, result, is_repeated=is_repeated) for each, result in answered]
+                return [*filter(None, others), *ends[len(results) :]]
 
     def _after(
         self, current: Try, end: TryEnd, result: EndResult, *, is_repeated: bool
@@ -299,9 +329,6 @@ class Settler:
             _log.warning(_WARNINGS[result], self._store.public_id(end.job))
         return None
 
-    def _send_only(self, ends: Sequence[TryEnd]) -> contextlib.AbstractContextManager[Sequence[EndResult]]:
-        return contextlib.nullcontext(self.taker.exchange(ends, 0)[0])
-
     def _leave_to_background(self, ends: list[tuple[Try, TryEnd]]) -> None:
         for current, end in ends:
             while (item := self._next_item(current)) is not None:
@@ -317,7 +344,7 @@ class Settler:
                 del self.running[current.attempt.job]
             return None
 
-    def _abandon(self, current: Try, error: BaseException) -> None:
+    def abandon(self, current: Try, error: BaseException) -> None:
         """End the items of a try as their ``with`` statements would after an exception."""
         while (item := self._next_item(current)) is not None:
             item.__exit__(type(error), error, error.__traceback__)

@@ -19,7 +19,7 @@ from typing import Any
 from coterie.exceptions import StoppedError
 from coterie.tasks import _framework as framework
 from coterie.tasks._current import current
-from coterie.tasks._protocol import End, Progress, WorkerConnection
+from coterie.tasks._protocol import ClaimedJob, WorkerConnection
 from coterie.tasks._running import (
     SHARED_LIMIT_STEPS,
     Outcome,
@@ -30,14 +30,19 @@ from coterie.tasks._running import (
     within_limit,
 )
 from coterie.tasks._stacks import Place, StackServer
-from coterie.tasks._store import Attempt, JobCall, JobStore
+from coterie.tasks._store import JobCall, JobStore
 
 # Seconds between two checks whether the threads of a canceled job have ended.
 _THREAD_INTERVAL = 0.05
+# The place of a job that has not begun.
+_NOWHERE = Place(None, lambda: None)
 
 
 class SharedChild:
-    """The main thread runs the event loop. One more thread receives jobs, and another sends their outcomes."""
+    """The main thread runs the event loop. One more thread receives the messages of the worker."""
+
+    _store: JobStore
+    _context: contextvars.Context
 
     def __init__(
         self, worker: WorkerConnection, stacks: StackServer, loop: asyncio.AbstractEventLoop
@@ -45,6 +50,7 @@ class SharedChild:
         self._worker = worker
         self._stacks = stacks
         self._loop = loop
+        self._loop_thread = threading.get_ident()
         self._threads = _JobThreads()
         # `asyncio.to_thread` and the resolution of host names would otherwise limit the coroutines.
         self._executor = _LoopExecutor(worker.plan.slots + 32)
@@ -54,25 +60,28 @@ class SharedChild:
         # The asyncio task that awaits the coroutine of each job, and the jobs that the worker has asked to stop.
         self._awaiting: dict[str, asyncio.Task[Any] | None] = {}
         self._canceled: set[str] = set()
-        self._outbox: SimpleQueue[Progress] = SimpleQueue()
+        # Held while jobs are claimed, and guards the number of free slots.
+        self._starting = threading.Lock()
+        self._free = worker.plan.slots
         self._replies: SimpleQueue[object] = SimpleQueue()
 
     async def serve(self, store: JobStore, context: contextvars.Context) -> None:
         """Run jobs until the worker has no more. Each gets a copy of the context."""
+        self._store = store
+        self._context = context
         stopped = asyncio.Event()
 
         def receive() -> None:
-            self._receive(store, context)
+            self._receive()
             self._loop.call_soon_threadsafe(stopped.set)
 
         self._worker.accept_calls(self._replies.get)
         self._worker.send_ready()
-        for function in (receive, self._send_progress):
-            threading.Thread(target=_exit_on_error, args=[function], name="coterie-pipe", daemon=True).start()
+        threading.Thread(target=_exit_on_error, args=[receive], name="coterie-pipe", daemon=True).start()
         await stopped.wait()
         self._threads.close()
 
-    def _receive(self, store: JobStore, context: contextvars.Context) -> None:
+    def _receive(self) -> None:
         while (message := self._worker.receive())[0] != "stop":
             kind, content = message
             if kind == "reply":
@@ -80,7 +89,7 @@ class SharedChild:
             elif kind == "cancel":
                 self._loop.call_soon_threadsafe(self._cancel, content)
             else:
-                self._start(store, content, context)
+                self._fill_slots()
         # A thread that a job has left may be waiting for a reply, which this thread no longer passes on.
         self._replies.put(
             StoppedError("the jobs have ended, and the client of their worker cannot leave the worker")
@@ -94,32 +103,30 @@ class SharedChild:
         if (task := self._awaiting.get(job)) is not None:
             task.cancel()
 
-    def _start(self, store: JobStore, attempts: list[Attempt], context: contextvars.Context) -> None:
-        calls: list[tuple[Attempt, JobCall]] = []
-        for attempt in attempts:
-            if isinstance(call := prepare_call(store, attempt, context.run), Outcome):
-                self._outbox.put(End(attempt.job, call))
-            else:
-                calls.append((attempt, call))
-        starts = [self._worker.start_of(attempt.job, call, "failed") for attempt, call in calls]
-        if any(start.limit or start.tries == 1 for start in starts):
-            # Report them before any of these jobs can seize the GIL, or kill the process.
-            self._worker.send_progress(starts)
-        else:
-            for start in starts:
-                self._outbox.put(start)
+    def _fill_slots(self, freed: int = 0) -> None:
+        """Start queued jobs while there are free slots."""
         coroutines = []
-        for attempt, call in calls:
-            self._stacks.places[attempt.job] = Place(None, lambda: None)
-            if inspect.iscoroutinefunction(call.task.function):
-                call.hooks += framework.concurrent_coroutine_hooks()
-            if _needs_no_thread(store, call):
-                coroutines.append((self._run_in_loop(store, attempt, call), context.copy()))
-            else:
-                self._threads.start(
-                    functools.partial(self._run_in_thread, store, attempt, call, context.copy())
-                )
-        if coroutines:
+        with self._starting:
+            self._free += freed
+            while self._free and (job := self._worker.claim()) is not None:
+                if isinstance(call := prepare_call(self._store, job.attempt, self._context.run), Outcome):
+                    self._worker.end(job, call)
+                    self._worker.settle_if_low()
+                    continue
+                self._free -= 1
+                self._worker.note_stage(job, call, "failed")
+                self._stacks.places[job.attempt.job] = _NOWHERE
+                if inspect.iscoroutinefunction(call.task.function):
+                    call.hooks += framework.concurrent_coroutine_hooks()
+                if _needs_no_thread(self._store, call):
+                    coroutines.append((self._run_in_loop(job, call), self._context.copy()))
+                else:
+                    self._threads.start(
+                        functools.partial(self._run_in_thread, job, call, self._context.copy())
+                    )
+        if coroutines and threading.get_ident() == self._loop_thread:
+            self._create_tasks(coroutines)
+        elif coroutines:
             self._loop.call_soon_threadsafe(self._create_tasks, coroutines)
 
     def _create_tasks(self, coroutines: list[tuple[Coroutine[Any, Any, None], contextvars.Context]]) -> None:
@@ -128,24 +135,25 @@ class SharedChild:
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
-    async def _run_in_loop(self, store: JobStore, attempt: Attempt, call: JobCall) -> None:
-        coroutine = run_call_in_loop(store, attempt, call, self._worker.limit_of(call))
-        self._stacks.places[attempt.job] = Place(threading.get_ident(), lambda: coroutine)
+    async def _run_in_loop(self, job: ClaimedJob, call: JobCall) -> None:
+        attempt = job.attempt
+        coroutine = run_call_in_loop(self._store, attempt, call, self._worker.limit_of(call))
+        self._stacks.places[attempt.job] = Place(self._loop_thread, lambda: coroutine)
         self._awaiting[attempt.job] = asyncio.current_task()
         deadline = self._deadline_of(call)
-        self._end(attempt.job, await coroutine, deadline)
+        self._end(job, await coroutine, deadline)
 
-    def _run_in_thread(
-        self, store: JobStore, attempt: Attempt, call: JobCall, context: contextvars.Context
-    ) -> None:
+    def _run_in_thread(self, job: ClaimedJob, call: JobCall, context: contextvars.Context) -> None:
+        attempt = job.attempt
         note_task = functools.partial(self._awaiting.__setitem__, attempt.job)
         scope = _ThreadScope(self._run_coroutine, context, self._worker.limit_of(call), note_task)
         self._stacks.places[attempt.job] = Place(threading.get_ident(), lambda: scope.awaited)
         framework.before_job()
         deadline = self._deadline_of(call)
-        outcome = run_call(store, attempt, call, scope, lambda *_: None)
+        outcome = run_call(self._store, attempt, call, scope, lambda *_: None)
         framework.after_job()
-        self._end(attempt.job, outcome, deadline)
+        self._threads.note_idle()  # before the next job needs a thread
+        self._end(job, outcome, deadline)
 
     def _run_coroutine(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
@@ -153,27 +161,22 @@ class SharedChild:
     def _deadline_of(self, call: JobCall) -> float:
         return time.monotonic() + (self._worker.limit_of(call) or inf)
 
-    def _end(self, job: str, outcome: Outcome, deadline: float) -> None:
+    def _end(self, job: ClaimedJob, outcome: Outcome, deadline: float) -> None:
         # Canceling `asyncio.to_thread` does not stop the thread. Such a job still runs, until the worker kills it.
-        self._awaiting.pop(job, None)
-        is_overdue = outcome.kind == "failed" and (job in self._canceled or time.monotonic() >= deadline)
-        if is_overdue and (thread := self._executor.find_thread(job)) is not None:
-            self._stacks.places[job] = Place(thread, lambda: None)
+        id = job.attempt.job
+        self._awaiting.pop(id, None)
+        is_overdue = outcome.kind == "failed" and (id in self._canceled or time.monotonic() >= deadline)
+        if is_overdue and (thread := self._executor.find_thread(id)) is not None:
+            self._stacks.places[id] = Place(thread, lambda: None)
             self._loop.call_soon_threadsafe(
                 self._loop.call_later, _THREAD_INTERVAL, self._end, job, outcome, deadline
             )
             return
-        del self._stacks.places[job]
-        self._canceled.discard(job)
-        self._outbox.put(End(job, outcome))
-
-    def _send_progress(self) -> None:
-        """Send the outbox in batches. A job does not send its own outcome, because a full pipe would block the loop."""
-        while True:
-            progress = [self._outbox.get()]
-            while not self._outbox.empty():
-                progress.append(self._outbox.get())
-            self._worker.send_after_output(progress)
+        del self._stacks.places[id]
+        self._canceled.discard(id)
+        _exit_on_error(self._worker.end, job, outcome)
+        _exit_on_error(self._fill_slots, 1)
+        self._worker.settle_if_low()
 
 
 class _JobThreads:
@@ -186,7 +189,7 @@ class _JobThreads:
         self._idle: list[None] = []
 
     def start(self, function: Callable[[], None]) -> None:
-        """Call a function in a thread. Only one thread may call this method."""
+        """Call a function in a thread. Only one thread at a time may call this method."""
         self._functions.put(function)
         if self._idle:
             self._idle.pop()
@@ -195,6 +198,10 @@ class _JobThreads:
                 threading.Thread(target=_exit_on_error, args=[self._serve], name="coterie-job", daemon=False)
             )
             self._threads[-1].start()
+
+    def note_idle(self) -> None:
+        """Note that the calling thread is about to return from its function."""
+        self._idle.append(None)
 
     def close(self) -> None:
         """End the threads."""
@@ -206,7 +213,6 @@ class _JobThreads:
     def _serve(self) -> None:
         while (function := self._functions.get()) is not None:
             function()
-            self._idle.append(None)
 
 
 class _LoopExecutor(ThreadPoolExecutor):
@@ -269,10 +275,10 @@ def _needs_no_thread(store: JobStore, call: JobCall) -> bool:
     return are_asynchronous and inspect.iscoroutinefunction(call.task.function)
 
 
-def _exit_on_error(function: Callable[[], None]) -> None:
+def _exit_on_error(function: Callable[..., None], *args: object) -> None:
     """Call a function whose failure would leave the worker waiting for ever."""
     try:
-        function()
+        function(*args)
     except BaseException as error:  # noqa: BLE001 - the worker tries the jobs again
         if not isinstance(error, (EOFError, OSError)):
             sys.excepthook(type(error), error, error.__traceback__)

@@ -8,6 +8,7 @@ import contextvars
 import functools
 import threading
 from collections.abc import Coroutine
+from math import inf
 from typing import Any, cast
 
 from coterie._base import simulated
@@ -15,6 +16,7 @@ from coterie.tasks._draining import LocalScope
 from coterie.tasks._plans import StartupPlan
 from coterie.tasks._running import Outcome, outcome_of
 from coterie.tasks._store import JobStore
+from coterie.tasks._taking import Taker
 from coterie.tasks._tries import Try
 from coterie.tasks._values import plain_call, to_json
 
@@ -30,7 +32,6 @@ class SimulatedJobProcess:
     def __init__(self, store: JobStore, plan: StartupPlan) -> None:
         self._time_limit = plan.time_limit
         self._store = store
-        self.jobs = 0
         self._resources = contextlib.ExitStack()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._new_scope = functools.partial(LocalScope, self._run_coroutine, contextvars.Context())
@@ -51,7 +52,6 @@ class SimulatedJobProcess:
 
     def run(self, current: Try) -> Outcome:
         """Run a try."""
-        self.jobs += 1
         scope = self._new_scope()
         scope.time_limit = self._time_limit
         scope.is_drained = False
@@ -70,6 +70,10 @@ class SimulatedJobProcess:
             "the task has returned" if outcome.kind == "done" else f"{outcome.kind}: {outcome.reason}"
         )
         return outcome
+
+    def await_jobs(self, taker: Taker, stopping: threading.Event) -> None:
+        """Wait for a job that can start."""
+        taker.await_jobs(inf, stopping.is_set)
 
     def stop(self) -> None:
         """Run the ends of the hooks."""

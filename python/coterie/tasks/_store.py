@@ -52,9 +52,8 @@ from coterie._cluster.recipes.queues.messages import (
 )
 from coterie._cluster.recipes.queues.new_items import BATCH_MAX
 from coterie._cluster.recipes.queues.producers_sync import Producer
-from coterie._cluster.recipes.queues.queues_sync import WorkQueue, consumer_of
+from coterie._cluster.recipes.queues.queues_sync import WorkQueue, consumer_of, queue_of
 from coterie._cluster.recipes.queues.survey import QueueSurvey
-from coterie._cluster.recipes.queues.workers import open_as
 from coterie._cluster.recipes.rates import Rate
 from coterie.exceptions import ConfigError, StoppedError
 from coterie.tasks import _framework as framework, _requests_sync as requests
@@ -314,9 +313,8 @@ class JobStore:
         """
         settings: dict[str, Any] = {**self._settings, "tries": self._most_tries()}
         profile = WorkerProfile(takes_all or self.imports_tasks, [*map(self._profile_of, sorted(self.tasks))])
-        return open_as(
-            self.client.queue(self._name, **settings), Role(profile, ignores_rates, self._retention())
-        )
+        base = consumer_of(self.client.queue(self._name, **settings))
+        return queue_of(base.derive(Role(profile, ignores_rates, self._retention())))
 
     def _profile_of(self, name: str) -> TaskProfile:
         task = self.tasks[name]

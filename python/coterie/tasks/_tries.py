@@ -44,6 +44,8 @@ class Try:
         self.follows_loss = False
         #: Whether the job was canceled while it ran.
         self.is_stopped = False
+        #: How long it has taken, if its process has measured that.
+        self.seconds: float | None = None
         #: The entry of this try in the job's history.
         self.record: dict[str, Any] = {"worker": attempt.worker, "started": attempt.started}
 

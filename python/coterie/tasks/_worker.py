@@ -1,4 +1,4 @@
-"""A worker: it starts the processes for jobs, and has a thread for each that replaces it when it ends."""
+"""A worker: it starts the processes for jobs, and has a thread for each that sends its requests and replaces it."""
 
 from __future__ import annotations
 
@@ -7,9 +7,11 @@ import dataclasses
 import functools
 import logging
 import threading
+import time
 import warnings
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from math import inf
 from queue import Empty, SimpleQueue
 from typing import Any, NamedTuple, cast
 
@@ -20,14 +22,18 @@ from coterie._cluster.client.cores import OUTAGES
 from coterie._cluster.connect.following_cores import ClusterReplacedError
 from coterie._pool import cpus
 from coterie.exceptions import ConfigError, CoterieError, StoppedError, TaskError
+from coterie.tasks._bursts import Burst
 from coterie.tasks._counts import log_jobs_left
-from coterie.tasks._dispatching import Dispatcher, Supervision
+from coterie.tasks._isolation import Isolation, Suspects
+from coterie.tasks._job_loop import JobRunner, LocalRunner, Request, run_jobs
 from coterie.tasks._plans import StartupPlan
-from coterie.tasks._processes import STOP_INTERVAL, JobProcess
+from coterie.tasks._processes import JobProcess
+from coterie.tasks._protocol import LOOK_INTERVAL
 from coterie.tasks._schedules import Scheduler
 from coterie.tasks._settling import INTERVAL, Settler
 from coterie.tasks._simulated import SimulatedJobProcess
 from coterie.tasks._store import JobStore
+from coterie.tasks._taking import Taker
 
 _Process = JobProcess | SimulatedJobProcess
 
@@ -60,12 +66,15 @@ class Options(NamedTuple):
 class _Source:
     """A queue that a worker takes jobs from."""
 
-    def __init__(self, store: JobStore, plan: StartupPlan, aborted: threading.Event) -> None:
+    def __init__(self, store: JobStore, plan: StartupPlan, slots: int, aborted: threading.Event) -> None:
         self.store = store
         self.plan = plan
         self.scheduler = Scheduler(store)
         self.queue = store.worker_queue()
-        self.settler = Settler(store, self.queue, aborted)
+        self.settler = Settler(store, Taker(self.queue), aborted)
+        self.suspects = Suspects(slots)
+        #: When an outage was last logged.
+        self.outage_logged = -inf
         #: Why the latest process has not started; empty if it has.
         self.problem = "no process has started yet"
         self._lock = threading.Lock()
@@ -93,38 +102,6 @@ class _Source:
                 f"the jobs' processes cannot import the tasks again ({process.import_error}): "
                 f"move that step out of the import{fork}"
             )
-
-
-class _Burst:
-    """Ends a burst over several queues when none has a job that can start. A job may enqueue into another queue."""
-
-    def __init__(self, sources: list[_Source]) -> None:
-        self._count = len(sources)
-        self._changed = threading.Condition()
-        #: Goes up whenever a queue has run out of jobs. A look that began earlier may have missed what they enqueued.
-        self.round = 0
-        # The queues that have run a job since they last ran out, and the round in which each waiting one has found none.
-        self._active: set[_Source] = set()
-        self._idle: dict[_Source, int] = {}
-        self._is_over = False
-        for source in sources:
-            source.settler.listeners.append(functools.partial(self._note_try, source))
-
-    def _note_try(self, source: _Source, _end: object) -> None:
-        self._active.add(source)
-
-    def await_jobs(self, source: _Source, began: int) -> bool:
-        """Note that a queue has neither run nor found a job since a round. Return whether it should look again."""
-        with self._changed:
-            if source in self._active:
-                self._active.remove(source)
-                self.round += 1
-            self._idle[source] = began
-            self._is_over |= [*self._idle.values()] == [self.round] * self._count
-            self._changed.notify_all()
-            self._changed.wait_for(lambda: self._is_over or self.round != began, INTERVAL)
-            del self._idle[source]
-            return not self._is_over
 
 
 def log_store(store: JobStore) -> None:
@@ -155,28 +132,21 @@ class Worker:
         self._slots = options.slots()
         self._stopping = threading.Event()
         self._aborted = threading.Event()
-        self._sources = [_Source(store, plan, self._aborted) for store, plan in plans.items()]
-        # A simulated process runs its jobs in the thread that takes them, and needs no dispatcher.
-        dispatched = self._sources if new_process is JobProcess else []
-        self._dispatchers = {source: self._new_dispatcher(source) for source in dispatched}
-        self._burst = _Burst(self._sources) if options.burst and len(self._sources) > 1 else None
+        self._sources = [
+            _Source(store, plan, sum(self._slots), self._aborted) for store, plan in plans.items()
+        ]
+        settlers = [source.settler for source in self._sources]
+        self._burst = (
+            Burst(settlers, len(settlers) * len(self._slots), self._end_burst) if options.burst else None
+        )
         # The lock keeps processes from starting after an abort.
         self._lock = threading.Lock()
         self._processes: set[_Process] = set()
         # One entry for each thread that has ended: its error, or None.
         self._ends: list[BaseException | None] = []
-        # The errors of the dispatchers. Their threads go on until the ends of the running jobs are stored.
+        # The errors of requests. Their threads go on until the ends of the running jobs are stored.
         self._errors: list[BaseException] = []
         self._wakeups: SimpleQueue[None] = SimpleQueue()
-
-    def _new_dispatcher(self, source: _Source) -> Dispatcher:
-        supervision = Supervision(
-            self._stopping,
-            self._aborted,
-            functools.partial(self._guard, source),
-            cast("Any", functools.partial(self._started_process, source, 1)),
-        )
-        return Dispatcher(source.settler, self._slots, self._options.max_jobs, supervision)
 
     def run(self) -> None:
         """Run jobs until Ctrl-C, or in a burst until none can start."""
@@ -205,15 +175,13 @@ class Worker:
 
     def _run_threads(self) -> None:
         shares = [(source, slots) for slots in self._slots for source in self._sources]
-        threads = ThreadPoolExecutor(len(shares) + len(self._dispatchers), "coterie-worker")
+        threads = ThreadPoolExecutor(len(shares), "coterie-worker")
         futures: list[Future[None]] = []
         with signals.single_ctrl_c():
             try:
                 with contextlib.suppress(KeyboardInterrupt):
                     self._make_jobs_due()
                     with Uninterrupted():
-                        waits = not self._options.burst
-                        futures += (threads.submit(it.run, waits=waits) for it in self._dispatchers.values())
                         futures += (threads.submit(self._serve, *share) for share in shares)
                         for future in futures:
                             future.add_done_callback(self._note_end)
@@ -248,11 +216,16 @@ class Worker:
                 "%r has no tasks: let the worker's module import the modules that define them", store
             )
 
+    def _end_burst(self) -> None:
+        self._stopping.set()
+        for source in self._sources:
+            source.settler.taker.interrupt()
+
     def _stop(self) -> None:
         with Uninterrupted():
             self._stopping.set()
-            for dispatcher in self._dispatchers.values():
-                dispatcher.wake()
+            for process in self._job_processes():
+                process.wake()
         for source in self._sources:
             with contextlib.suppress(CoterieError):
                 source.queue.close()
@@ -263,13 +236,18 @@ class Worker:
 
     def _watch_jobs(self, seconds: float) -> None:
         """Sleep for at most `seconds`, and then stop the running jobs that have been canceled."""
-        self._sleep(min(seconds, STOP_INTERVAL) if self._dispatchers else seconds)
-        for source in self._dispatchers:
+        if self._new_process is not JobProcess:  # nothing can stop a simulated job
+            self._sleep(seconds)
+            return
+        self._sleep(min(seconds, LOOK_INTERVAL))
+        for source in self._sources:
             for job in source.settler.find_stopped():
-                with self._lock:
-                    processes = [each for each in self._processes if isinstance(each, JobProcess)]
-                for process in processes:
+                for process in self._job_processes():
                     process.stop_job(job)
+
+    def _job_processes(self) -> list[JobProcess]:
+        with self._lock:
+            return [process for process in self._processes if isinstance(process, JobProcess)]
 
     def _sleep(self, seconds: float) -> None:
         """Sleep until a thread ends, for at most `seconds`.
@@ -284,12 +262,22 @@ class Worker:
         return min(source.scheduler.enqueue_due() for source in self._sources)
 
     def _serve(self, source: _Source, slots: int) -> None:
+        if slots == 1:
+            self._keep_process(source, slots, None)
+            return
+        start = cast("Any", functools.partial(self._started_process, source, 1))
+        with contextlib.closing(
+            Isolation(source.settler, source.suspects, start, self._stopping)
+        ) as isolation:
+            self._keep_process(source, slots, isolation)
+
+    def _keep_process(self, source: _Source, slots: int, isolation: Isolation | None) -> None:
         """Keep one process running jobs, and replace it when it ends."""
         pause = INTERVAL
         while not self._stopping.is_set():
             # The process starts before a job is taken, so that a failed start costs no job a try.
             with self._started_process(source, slots) as process:
-                if not isinstance(process, str) and not self._consume(source, process):
+                if not isinstance(process, str) and not self._consume(source, process, isolation):
                     return
             if self._stopping.is_set():
                 return
@@ -325,7 +313,13 @@ class Worker:
                 self._processes.remove(process)
 
     def _create_process(self, source: _Source, slots: int) -> _Process | None:
-        plan = dataclasses.replace(source.plan, slots=slots, time_limit=self._options.time_limit)
+        plan = dataclasses.replace(
+            source.plan,
+            slots=slots,
+            time_limit=self._options.time_limit,
+            max_jobs=self._options.max_jobs,
+            takes_ahead=sum(self._slots) > 1,
+        )
         with self._lock:
             if self._aborted.is_set():
                 return None
@@ -333,48 +327,49 @@ class Worker:
             self._processes.add(process)
         return process
 
-    def _consume(self, source: _Source, process: _Process) -> bool:
+    def _consume(self, source: _Source, process: _Process, isolation: Isolation | None) -> bool:
         """Run jobs in a process. Return whether another process should take its place."""
-        if isinstance(process, JobProcess):
-            return self._dispatchers[source].serve(process)
+        runner: JobRunner
+        if not isinstance(process, JobProcess):
+            runner = LocalRunner(source.settler, process.run, self._options.max_jobs)
+        elif isolation is None:
+            runner = process
+        else:
+            isolation.process = process
+            runner = isolation
+        is_open = True
 
-        def run_next() -> None:
-            source.settler.run(source.queue.get(timeout=0 if self._options.burst else None), process.run)
+        def takes_jobs() -> bool:
+            return is_open and not self._stopping.is_set()
 
-        while process.jobs != self._options.max_jobs:
-            if not self._run_step(source, run_next):
-                return False
-        return True
+        def await_jobs(request: Request) -> None:
+            is_idle = not (request.is_busy or (isolation and isolation.is_busy))
+            with self._burst.idling() if self._burst and is_idle else contextlib.nullcontext():
+                process.await_jobs(source.settler.taker, self._stopping)
 
-    def _guard(self, source: _Source, step: Callable[[], object]) -> bool:
-        """Do as `_run_step` does, but stop the worker instead of raising an exception."""
-        try:
-            return self._run_step(source, step)
-        except BaseException as error:  # noqa: BLE001 - the main thread raises it
+        while True:
+            try:
+                run_jobs(runner, source.settler, takes_jobs, await_jobs)
+            except Exception as error:  # noqa: BLE001 - the main thread raises it, when the running jobs have ended
+                is_open &= self._goes_on_after(source, error)
+            else:
+                return is_open
+
+    def _goes_on_after(self, source: _Source, error: Exception) -> bool:
+        """Deal with the error of a request, and return whether more jobs may be taken."""
+        if isinstance(error, ClusterReplacedError):
+            is_fatal = not self._stopping.is_set()
+        elif isinstance(error, StoppedError):
+            is_fatal = context_of(source.store.client).core.is_closed()
+        elif isinstance(error, OUTAGES) and not self._options.burst:
+            if (now := time.monotonic()) >= source.outage_logged + INTERVAL:
+                source.outage_logged = now
+                _log.warning("waiting for the cluster: %s", error)
+            self._stopping.wait(INTERVAL)
+            return True
+        else:
+            is_fatal = True
+        if is_fatal:
             self._errors.append(error)
             self._wakeups.put(None)
-            return False
-
-    def _run_step(self, source: _Source, step: Callable[[], object]) -> bool:
-        """Call a function that uses the queue, and return whether more jobs may follow."""
-        began = self._burst.round if self._burst else 0
-        try:
-            step()
-        except Empty:
-            if self._burst is None or self._stopping.is_set():
-                return False
-            return self._burst.await_jobs(source, began)
-        except ClusterReplacedError:
-            if self._stopping.is_set():
-                return False
-            raise
-        except StoppedError:
-            if context_of(source.store.client).core.is_closed():
-                raise
-            return False
-        except OUTAGES as error:
-            if self._options.burst:
-                raise
-            _log.warning("waiting for the cluster: %s", error)
-            self._stopping.wait(INTERVAL)
-        return True
+        return False

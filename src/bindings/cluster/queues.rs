@@ -4,11 +4,11 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use coterie_core::store::{
-    self, Circumstances, CopyRun, EarlierChild, EndResult, Enqueue, Fetched, JobDetails, JobState, JobStatus,
-    Leftover, Mark, Missing, NewJob, Notice, NoticeKind, Obstacle, Offer, Parent, Plan, QueueAction,
-    QueueAnswer, QueueCommand, QueueQuery, QueueRefusal, QueueReply, QueueSize, RateRoom, RateRule,
-    Retention, Revision, Room, Scan, StoredKey, Take, TakenJob, TaskCounts, TaskProfile, Timestamp, TryEnd,
-    TryOutcome, WorkerProfile,
+    self, Ahead, Circumstances, CopyRun, EarlierChild, EndResult, Enqueue, Fetched, JobDetails, JobState,
+    JobStatus, Leftover, Mark, Missing, NewJob, Notice, NoticeKind, Obstacle, Offer, Parent, Plan,
+    QueueAction, QueueAnswer, QueueCommand, QueueQuery, QueueRefusal, QueueReply, QueueSize, RateRoom,
+    RateRule, Retention, Revision, Room, Scan, StoredKey, Take, TakenJob, TaskCounts, TaskProfile, Timestamp,
+    TryEnd, TryOutcome, WorkerProfile,
 };
 use coterie_macros::shielded;
 use pyo3::prelude::*;
@@ -19,7 +19,7 @@ use pyo3::types::PyString;
 use crate::errors::RequestError;
 use crate::words::{self, PythonValue, dataclasses};
 
-dataclasses!(QueueCommand Retention QueueAction Enqueue NewJob Parent Mark TryEnd TryOutcome Take WorkerProfile);
+dataclasses!(QueueCommand Retention QueueAction Enqueue NewJob Parent Mark TryEnd TryOutcome Take Ahead WorkerProfile);
 dataclasses!(TaskProfile RateRule QueueReply Offer TakenJob Notice QueueRefusal);
 dataclasses!(QueueQuery JobState JobDetails TaskCounts QueueSize EarlierChild Leftover Missing Scan Plan);
 

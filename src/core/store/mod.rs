@@ -123,10 +123,10 @@ pub use messages::{
 #[cfg(feature = "mutants")]
 pub use queue::QueueMutant;
 pub use queue::{
-    Circumstances, CopyRun, EarlierChild, EndResult, Enqueue, Fetched, JobDetails, JobState, JobStatus,
-    Leftover, Mark, Missing, NewJob, Notice, NoticeKind, Offer, Parent, Plan, QueueAction, QueueAnswer,
-    QueueCommand, QueueCopy, QueueQuery, QueueRefusal, QueueReply, QueueSize, Retention, Room, Scan,
-    StoredKey, Take, TakenJob, TaskProfile, Timestamp, TryEnd, TryOutcome, Unstorable, WorkerProfile,
+    Ahead, Circumstances, CopyRun, EarlierChild, EndResult, Enqueue, Fetched, JobDetails, JobState,
+    JobStatus, Leftover, Mark, Missing, NewJob, Notice, NoticeKind, Offer, Parent, Plan, QueueAction,
+    QueueAnswer, QueueCommand, QueueCopy, QueueQuery, QueueRefusal, QueueReply, QueueSize, Retention, Room,
+    Scan, StoredKey, Take, TakenJob, TaskProfile, Timestamp, TryEnd, TryOutcome, Unstorable, WorkerProfile,
     consumer_keys, last_changes, watched_prefix,
 };
 pub use rate::{RateDecision, RateError, RateLimit, RateState};

@@ -14,8 +14,8 @@ from prometheus_client.parser import text_string_to_metric_families
 import coterie
 from coterie.tasks import Tasks
 from coterie.tasks._running import Outcome
-from coterie.tasks._settling import Settler
 from support.tasks.graphs import key_of
+from support.tasks.tries import run_try, settler_of
 from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
 from support.waiting import TIMEOUT, eventually
 
@@ -100,16 +100,16 @@ def test_the_next_worker_logs_the_try_of_a_lost_one(tasks, caplog, tries, losses
 @pytest.mark.parametrize("outcome", [Outcome("done", result=b"1"), Outcome("failed"), Outcome("postponed")])
 def test_a_worker_that_is_offered_its_running_job_goes_on_with_that_try(tasks, outcome):
     job = tasks.task(abs).enqueue(1)
-    settler = Settler(tasks._store, tasks.queue, threading.Event())
+    settler = settler_of(tasks, tasks.queue)
 
     def run_through_an_outage(current):
         current.note_start("abs", 2)
         lose_workers(tasks)
-        settler.run(tasks.queue.get(timeout=0), lambda _: pytest.fail("it runs twice"))
+        run_try(settler, tasks.queue.get(timeout=0), lambda _: pytest.fail("it runs twice"))
         assert job.status() == "running"
         return outcome
 
-    settler.run(tasks.queue.get(timeout=0), run_through_an_outage)
+    run_try(settler, tasks.queue.get(timeout=0), run_through_an_outage)
     assert not settler.running
     if outcome.kind == "done":
         assert job.result(timeout=0) == 1
@@ -121,7 +121,7 @@ def test_a_worker_that_is_offered_its_running_job_goes_on_with_that_try(tasks, o
 
 def test_a_retry_that_is_taken_before_the_failed_try_is_forgotten_keeps_its_number(tasks, monkeypatch):
     tasks.task(abs).enqueue(1)
-    settler = Settler(tasks._store, tasks.queue, threading.Event())
+    settler = settler_of(tasks, tasks.queue)
     exchange = settler.taker.exchange
 
     def exchange_and_take(*args):
@@ -131,7 +131,9 @@ def test_a_retry_that_is_taken_before_the_failed_try_is_forgotten_keeps_its_numb
         return answer
 
     monkeypatch.setattr(settler.taker, "exchange", exchange_and_take)
-    settler.run(tasks.queue.get(timeout=0), lambda current: current.note_start("abs", 2) or Outcome("failed"))
+    run_try(
+        settler, tasks.queue.get(timeout=0), lambda current: current.note_start("abs", 2) or Outcome("failed")
+    )
     with tasks.queue.get(timeout=0) as item:
         assert item.tries == 2
 

@@ -6,7 +6,6 @@ import functools
 import logging
 import multiprocessing
 import pickle
-import threading
 import time
 from collections import Counter
 from unittest import mock
@@ -18,10 +17,10 @@ import coterie.testing
 from coterie.tasks import Fail, Postpone, Tasks, current_job
 from coterie.tasks._running import Outcome
 from coterie.tasks._schedules import Scheduler
-from coterie.tasks._settling import Settler
 from support.cluster.runners import any_runner_fixture  # noqa: F401 - a fixture
 from support.programs import read_program
 from support.tasks.graphs import Graphs, check_random_graph, ends_of, key_of, keys_left
+from support.tasks.tries import run_try, settler_of
 from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
 from support.waiting import TIMEOUT, eventually
 
@@ -316,9 +315,9 @@ def test_any_worker_ends_a_job_that_has_returned_another(tasks, fails):
     renamed = Tasks("shop", tasks.client)
     renamed.task(invert.__wrapped__, name="invert", tries=1)
     with renamed._store.worker_queue() as queue:
-        settler = Settler(renamed._store, queue, threading.Event())
+        settler = settler_of(renamed, queue)
         outcome = Outcome("given up") if fails else Outcome("done", result=b"1")
-        settler.run(queue.get(timeout=TIMEOUT), lambda _: outcome)
+        run_try(settler, queue.get(timeout=TIMEOUT), lambda _: outcome)
     assert (job.status(), len(tasks.jobs(task="old.on_failure"))) == ("failed" if fails else "done", fails)
 
 

@@ -3,7 +3,6 @@
 import contextlib
 import functools
 import itertools
-import threading
 import time
 from collections import Counter, defaultdict
 from concurrent.futures import ThreadPoolExecutor
@@ -15,13 +14,12 @@ import pytest
 import coterie
 import coterie.testing
 from coterie._cluster.recipes.queues.items import claim_of
-from coterie._cluster.recipes.queues.workers import BatchTaker
 from coterie.tasks import Fail, Postpone, Tasks, current_job
 from coterie.tasks._running import Outcome
-from coterie.tasks._settling import Settler
 from support.cluster.quota import fill_store, make_room
 from support.cluster.runners import any_runner_fixture  # noqa: F401 - a fixture
 from support.tasks.graphs import key_of
+from support.tasks.tries import settler_of, take_items
 from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
 from support.waiting import TIMEOUT, eventually
 
@@ -40,8 +38,8 @@ def take(tasks):
     with contextlib.ExitStack() as stack:
 
         def take(of=tasks):
-            taker = BatchTaker(stack.enter_context(of._store.worker_queue()))
-            batches = itertools.takewhile(bool, iter(functools.partial(taker.take, 10), None))
+            queue = stack.enter_context(of._store.worker_queue())
+            batches = itertools.takewhile(bool, iter(functools.partial(take_items, queue, 10), None))
             return [stack.enter_context(item) for batch in batches for item in batch]
 
         yield take
@@ -167,14 +165,14 @@ def test_a_job_that_waits_for_a_retried_dependency_holds_no_line(tasks):
 def test_the_late_success_of_a_lost_try_frees_nothing_that_another_try_uses(tasks, limit, options):
     first, second = tasks.task(abs, **limit).options(**options).enqueue_many([(1,), (2,)])
     with tasks._store.worker_queue() as lost, tasks._store.worker_queue() as healthy:
-        settlers = [Settler(tasks._store, queue, threading.Event()) for queue in (lost, healthy)]
+        settlers = [settler_of(tasks, queue) for queue in (lost, healthy)]
         late = settlers[0].begin(lost.get(timeout=0))
         tasks.client.kv.delete(prefix=key_of(tasks, "live/consumer/"))
         current = settlers[1].begin(healthy.get(timeout=TIMEOUT))
         current.note_start("abs", 5)
-        settlers[0].end([(late, Outcome("done", result=b"1"))])
-        assert (settlers[1].taker.take(1), second.status()) == ([], "waiting")
-        settlers[1].end([(current, Outcome("failed"))])
+        settlers[0].settle([(late, Outcome("done", result=b"1"))])
+        assert (take_items(healthy, 1), second.status()) == ([], "waiting")
+        settlers[1].settle([(current, Outcome("failed"))])
     tasks.drain()
     assert (first.result(timeout=0), first.info().tries, second.result(timeout=0)) == (1, 2, 2)
 
@@ -197,7 +195,7 @@ def test_a_copy_that_is_behind_a_take_of_the_members_takes_nothing(monkeypatch):
                 return commit(*arguments)
 
             monkeypatch.setattr(runner, "_commit", commit_after_rival)
-            assert not BatchTaker(behind).take(1)
+            assert not take_items(behind, 1)
             taken[0].done()
 
 
@@ -209,7 +207,7 @@ def test_a_worker_that_starts_in_a_full_store_says_so_and_goes_on_when_there_is_
         tasks.task(abs, concurrency=1).enqueue(1)
         fill_store(member.kv)
         with tasks._store.worker_queue() as queue, ThreadPoolExecutor(1) as thread:
-            Settler(tasks._store, queue, threading.Event())
+            settler_of(tasks, queue)
             waiting = thread.submit(queue.get, timeout=TIMEOUT)
             eventually(lambda: "the store is too full to count the running jobs of 'abs'" in caplog.text)
             make_room(member)
@@ -219,7 +217,7 @@ def test_a_worker_that_starts_in_a_full_store_says_so_and_goes_on_when_there_is_
 def test_one_request_takes_several_jobs_in_their_order(tasks):
     jobs = tasks.task(abs).enqueue_many(zip(range(9)))
     with tasks._store.worker_queue() as queue:
-        items = BatchTaker(queue).take(8)
+        items = take_items(queue, 8)
         assert [claim_of(item).job.id for item in items] == [job.id for job in jobs[:8]]
         for item in items:
             item.done()

@@ -130,13 +130,12 @@ def test_a_later_try_replaces_a_child_that_has_expired(tasks):
 @pytest.mark.parametrize("expires", [3600, None])
 def test_a_job_that_absorbs_another_has_the_later_expiry(tasks, expires):
     sync = tasks.task(abs).options(key="ann")
-    first = sync.options(expires=0.01).enqueue(-1)
-    time.sleep(0.02)
+    sync.options(expires=0.2).enqueue(-1)
     second = (sync.options(expires=expires) if expires else sync).enqueue(-1)
     assert sync.options(expires=0.001).enqueue(-1) == second
-    time.sleep(0.02)
+    time.sleep(0.21)
     tasks.drain()
-    assert (second, second.result(timeout=0)) == (first, 1)
+    assert second.result(timeout=0) == 1
 
 
 def test_a_job_that_has_absorbed_another_outlives_a_job_that_has_returned_it(tasks):

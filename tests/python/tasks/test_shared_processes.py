@@ -10,8 +10,8 @@ import pytest
 import coterie
 from coterie._cluster.recipes.queues.items import claim_of, mark_ended
 from coterie._cluster.recipes.queues.messages import Consumed
-from coterie._cluster.recipes.queues.workers import BatchTaker
 from coterie.tasks import Tasks
+from coterie.tasks._taking import Taker
 from coterie.tasks._worker import Options
 from support.cluster.queue_keys import queue_key
 from support.consoles import signal_group
@@ -41,15 +41,15 @@ def test_batches_keep_the_order_and_take_no_more_than_asked():
         queue = client.queue("numbers")
         for number in range(20):
             queue.put(str(number))
-        taker = BatchTaker(queue)
-        batches = [taker.take(6) for _ in range(3)]
+        taker = Taker(queue)
+        batches = [taker.exchange((), 6)[1] for _ in range(3)]
         items = [item for batch in batches for item in batch]
         ends, taken = taker.exchange([claim_of(item).end(Consumed(), 1) for item in items], 6)
         for item in items:
             mark_ended(item)
         assert (ends, [len(batch) for batch in (*batches, taken)]) == (("stored",) * 18, [6, 6, 6, 2])
         assert [int(item.value) for item in items + taken] == list(range(20))
-        assert (taker.take(6), queue.qsize()) == ([], 2)
+        assert (taker.exchange((), 6)[1], queue.qsize()) == ([], 2)
         client.kv.delete(queue_key("numbers", f"live/item/{claim_of(taken[0]).job.id}"))
         assert taker.exchange([claim_of(taken[0]).end(Consumed(), 1)], 6) == (("lost",), [])
         taken[1].done()

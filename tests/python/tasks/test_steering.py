@@ -2,20 +2,21 @@
 
 import asyncio
 import contextlib
-import threading
+import contextvars
 import time
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 
 import pytest
 
 import coterie
-from coterie._cluster.recipes.queues.messages import Enqueue, NewJob, Release, Settle
+from coterie._cluster.recipes.queues.messages import Enqueue, NewJob, ReadStopping, Release, Settle
 from coterie.tasks import Fail, Postpone, Tasks, current_job
 from coterie.tasks._running import Outcome
-from coterie.tasks._settling import Settler
 from support.cluster.runners import any_runner_fixture  # noqa: F401 - a fixture
 from support.tasks.graphs import key_of, keys_left
+from support.tasks.tries import run_try, settler_of
 from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
 from support.waiting import TIMEOUT, eventually
 
@@ -121,7 +122,7 @@ def test_a_late_success_counts_unless_others_have_acted_on_the_failure(reaction,
             return Outcome("done", result=b"1")
 
         with tasks._store.worker_queue() as queue:
-            Settler(tasks._store, queue, threading.Event()).run(queue.get(timeout=0), run_while_lost)
+            run_try(settler_of(tasks, queue), queue.get(timeout=0), run_while_lost)
         assert job.status() == ("done" if reaction == "nothing" else "failed")
         assert ("succeeded too late" in caplog.text) == (reaction != "nothing")
         assert ["died" in failure.reason for failure in handled] == [True] * (reaction == "handler")
@@ -354,3 +355,77 @@ def test_a_worker_stops_a_canceled_job_before_its_line_goes_on(shop, kind, optio
     process = later.result(TIMEOUT)
     assert (job.status(), job.info().progress == process) == ("canceled", kind == "async def")
     assert "has failed" not in shop.read("log")
+
+
+def from_outside(function):
+    """Call a function as another process would, and not as a part of the running job."""
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(contextvars.Context().run, function).result()
+
+
+@pytest.mark.parametrize("running", [False, True])
+@pytest.mark.parametrize("end", ["job", "error"])
+def test_a_canceled_loop_ends_with_the_step_that_runs(tasks, running, end):
+    steps = []
+
+    @tasks.task
+    def page(number):
+        steps.append(number)
+        if number == 3:
+            assert from_outside(lambda: job.cancel(running=running))
+            if end == "error":
+                raise OSError
+        return page.enqueue(number + 1) if number < 9 else None
+
+    page.on_failure(steps.append)
+    job = page.enqueue(0)
+    tasks.drain()
+    assert (steps, job.status(), tasks.failures(), keys_left(tasks)) == ([0, 1, 2, 3], "canceled", [], [])
+
+
+def test_a_returned_job_is_stopped_only_on_request(tasks):
+    @tasks.task
+    def step():
+        from_outside(job.cancel)
+        stopping.append([*tasks._store.ask(ReadStopping())])
+        own = current_job().id
+        from_outside(lambda: tasks.job(own).cancel(running=True))
+        stopping.append([*tasks._store.ask(ReadStopping())] == [own])
+
+    stopping = []
+    job = tasks.task(lambda: step.enqueue(), name="start").enqueue()  # noqa: PLW0108 - no signature
+    tasks.drain()
+    assert stopping == [[], True]
+
+
+def test_a_stopped_try_leaves_no_child_that_it_could_have_returned(tasks, same):
+    @tasks.task
+    def export():
+        from_outside(lambda: job.cancel(running=True))
+        children.append(same.enqueue(1))
+        raise OSError  # as if it were killed here
+
+    children = []
+    job = export.enqueue()
+    tasks.drain()
+    assert [job.status(), children[0].status()] == ["canceled"] * 2
+
+
+@pytest.mark.parametrize("unique_for", [None, 600])
+def test_an_expired_job_absorbs_no_duplicate(tasks, same, unique_for):
+    old = same.options(key="ann", expires=0.01, unique_for=unique_for).enqueue("old code")
+    time.sleep(0.02)
+    new = same.options(key="ann", expires=600, unique_for=unique_for).enqueue("new code")
+    tasks.drain()
+    assert (old.status(), new.result(timeout=0)) == ("canceled", "new code")
+
+
+@pytest.mark.parametrize("is_canceled", [False, True])
+def test_unique_for_holds_if_a_waiting_job_has_absorbed_the_call(tasks, same, is_canceled):
+    first = same.options(key="event").enqueue(1)
+    unique = same.options(key="event", unique_for=600)
+    assert unique.enqueue(1).id == first.id
+    if is_canceled:
+        first.cancel()
+    tasks.drain()
+    assert (unique.enqueue(1).id == first.id) != is_canceled

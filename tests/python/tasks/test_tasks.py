@@ -9,7 +9,6 @@ import os
 import signal
 import subprocess
 import sys
-import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -23,12 +22,12 @@ import coterie
 from coterie.tasks import Postpone, Tasks
 from coterie.tasks._running import Outcome
 from coterie.tasks._schedules import Scheduler
-from coterie.tasks._settling import Settler
 from support.cluster.runners import any_runner_fixture  # noqa: F401 - a fixture
 from support.consoles import OWN_GROUP, signal_group
 from support.programs import read_program
 from support.systems import IS_WINDOWS, skip_on_windows
 from support.tasks.graphs import key_of
+from support.tasks.tries import run_try, settler_of
 from support.waiting import eventually, is_running
 
 pytestmark = pytest.mark.ci
@@ -290,7 +289,7 @@ def test_a_job_that_succeeds_after_its_worker_was_given_up_is_no_failure(tasks: 
         assert job.status() == "failed"
         return Outcome("done", result=b"1")
 
-    Settler(tasks._store, tasks.queue, threading.Event()).run(tasks.queue.get(timeout=0), call_in_an_outage)
+    run_try(settler_of(tasks, tasks.queue), tasks.queue.get(timeout=0), call_in_an_outage)
     assert (job.result(timeout=0), tasks.queue.counts()) == (1, {"waiting": 0, "running": 0, "failed": 0})
 
 

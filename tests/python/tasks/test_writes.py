@@ -1,14 +1,13 @@
 """How many synced writes a change of a job takes."""
 
 import contextlib
-import threading
 
 import pytest
 
 import coterie
 from coterie.tasks import Tasks
 from coterie.tasks._running import Outcome
-from coterie.tasks._settling import Settler
+from support.tasks.tries import settler_of
 
 
 @pytest.fixture
@@ -31,12 +30,12 @@ def writes(tasks, count):
 def worker_of(tasks):
     """Provide a function that takes a job, and returns a function that ends it."""
     with tasks._store.worker_queue() as queue:
-        settler = Settler(tasks._store, queue, threading.Event())
+        settler = settler_of(tasks, queue)
 
         def take():
             current = settler.begin(queue.get(timeout=0))
             current.note_start(current.attempt.task, 5)
-            return lambda outcome: settler.end([(current, outcome)])
+            return lambda outcome: settler.settle([(current, outcome)])
 
         yield take
 

@@ -4,18 +4,19 @@ use std::fmt::Write as _;
 
 use coterie_core::base::declaration::{PythonClass, PythonField, PythonModule};
 use coterie_core::store::{
-    EarlierChild, Enqueue, JobDetails, JobState, Leftover, Mark, Missing, NewJob, Notice, Offer, Parent,
-    Plan, QueueAction, QueueCommand, QueueQuery, QueueRefusal, QueueReply, QueueSize, RateRule, Retention,
-    Scan, Take, TakenJob, TaskCounts, TaskProfile, TryEnd, TryOutcome, WorkerProfile,
+    Ahead, EarlierChild, Enqueue, JobDetails, JobState, Leftover, Mark, Missing, NewJob, Notice, Offer,
+    Parent, Plan, QueueAction, QueueCommand, QueueQuery, QueueRefusal, QueueReply, QueueSize, RateRule,
+    Retention, Scan, Take, TakenJob, TaskCounts, TaskProfile, TryEnd, TryOutcome, WorkerProfile,
 };
 
 use super::wrapped;
 
 /// Each comes after those that it contains.
-const DECLARATIONS: [PythonModule; 28] = [
+const DECLARATIONS: [PythonModule; 29] = [
     RateRule::DECLARATION,
     TaskProfile::DECLARATION,
     WorkerProfile::DECLARATION,
+    Ahead::DECLARATION,
     Take::DECLARATION,
     TryOutcome::DECLARATION,
     TryEnd::DECLARATION,

@@ -112,7 +112,7 @@ impl Backlog {
         let reply = self.send(QueueAction::Settle { ends: Vec::new(), take: Some(worker.take(count)) });
         let (revision, started) = (self.members.answered_at, self.members.now());
         let taken = reply.offer.expect("an offer").taken.into_iter();
-        let tries = taken.map(|job| Try { job, worker: worker.clone(), revision, started });
+        let tries = taken.map(|job| Try { job, worker: worker.clone(), revision, started, is_ahead: false });
         let ends = tries.map(|running| running.end(TryOutcome::Interrupted { due: None })).collect();
         self.send(QueueAction::Settle { ends, take: None });
     }
@@ -154,6 +154,7 @@ impl Backlog {
             assert!(reply.notices.is_empty() && self.members.can_lock());
             let offer = reply.offer.expect("an offer");
             running.extend(offer.taken.into_iter().map(|job| Try {
+                is_ahead: false,
                 job,
                 worker: worker.clone(),
                 revision,

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use coterie_core::base::wire::Encode;
 use coterie_core::replica::StateMachine as _;
 use coterie_core::store::{
-    CommandOutcome, Deferrable, EndResult, Enqueue, JOBS_FROM, JobStatus, Mark, NewJob, NoticeKind, Parent,
-    Put, QueueAction, QueueCommand, QueueQuery, QueueRefusal, QueueReply, RateRule, Retention, Store,
+    Ahead, CommandOutcome, Deferrable, EndResult, Enqueue, JOBS_FROM, JobStatus, Mark, NewJob, NoticeKind,
+    Parent, Put, QueueAction, QueueCommand, QueueQuery, QueueRefusal, QueueReply, RateRule, Retention, Store,
     StoreCommand, StoreQuery, StoreRefusal, Take, TaskProfile, Timestamp, TryEnd, TryOutcome, WorkerProfile,
     consumer_keys,
 };
@@ -93,7 +93,8 @@ impl Recording {
     }
 
     fn end_tries(&mut self) {
-        let take = Take { consumer: "w".into(), most: 10, tries: 5, until: NOW, ..Take::default() };
+        let ahead = Some(Ahead { most: 4, time: 5000, durations: vec![("a task".into(), 20)] });
+        let take = Take { consumer: "w".into(), most: 10, tries: 5, until: NOW, ahead, ..Take::default() };
         let reply = self.send("take", QueueAction::Settle { ends: Vec::new(), take: Some(take) });
         let revision = self.store.revision();
         self.send("report", QueueAction::Report { job: "b".into(), progress: bytes("50") });

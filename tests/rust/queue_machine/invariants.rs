@@ -101,7 +101,18 @@ impl Invariants {
             self.rated.push(taken.clone());
             self.unrefunded.push(taken.clone());
         }
+        let is_limited = line.is_some() || ["once", "limited", "rated", ""].contains(&task);
+        assert!(!taken.is_ahead || (given.number == 1 && !is_limited), "it is taken ahead: {job:?}");
         self.running.push(taken.clone());
+    }
+
+    /// Returns the tries of a lost worker. Those that it has taken ahead do not count.
+    pub(super) fn lose_tries_of(&mut self, worker: &Worker) -> Vec<Try> {
+        let lost: Vec<_> = self.running.extract_if(.., |taken| taken.worker.id == worker.id).collect();
+        for taken in lost.iter().filter(|taken| taken.is_ahead) {
+            self.job(&taken.job.id).tries -= 1;
+        }
+        lost
     }
 
     pub(super) fn end(&mut self, end: &TryEnd, result: EndResult, members: &mut Members) {

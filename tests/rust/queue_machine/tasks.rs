@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::store::{
-    Milliseconds, NewJob, QueueAction, RateRule, Revision, Take, TakenJob, TaskProfile, Timestamp, TryEnd,
-    TryOutcome, WorkerProfile,
+    Ahead, Milliseconds, NewJob, QueueAction, RateRule, Revision, Take, TakenJob, TaskProfile, Timestamp,
+    TryEnd, TryOutcome, WorkerProfile,
 };
 
 use crate::helpers::bytes;
@@ -50,6 +50,7 @@ pub(super) struct Try {
     pub(super) worker: Worker,
     pub(super) revision: Revision,
     pub(super) started: Timestamp,
+    pub(super) is_ahead: bool,
 }
 
 impl JobSpec {
@@ -104,6 +105,12 @@ impl Worker {
 
     pub(super) fn take(&self, most: u64) -> Take {
         Take { consumer: self.id.clone(), most, tries: DEFAULT_TRIES, ..Take::default() }
+    }
+
+    /// Returns a request for three jobs of any task.
+    pub(super) fn ahead(&self) -> Ahead {
+        let durations = self.profile.tasks.iter().map(|task| (task.task.clone(), 10)).collect();
+        Ahead { most: 5, time: 35, durations }
     }
 }
 

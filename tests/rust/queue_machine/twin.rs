@@ -126,6 +126,9 @@ impl Twin {
         if absorbers.is_empty() {
             assert_eq!(id, spec.id, "no job stands for this one");
             self.add(spec.clone());
+            if parent.as_ref().is_some_and(|parent| self.job(parent).mark == Some(true)) {
+                self.job_mut(id).mark = Some(true);
+            }
         } else {
             assert!(absorbers.iter().any(|other| other == id), "{id} is none of the absorbers {absorbers:?}");
             self.absorb(id, spec);
@@ -167,6 +170,11 @@ impl Twin {
         let job = self.jobs.get_mut(id).expect("an absorber");
         if job.phase == Phase::Queued && job.mark.is_none() {
             job.is_shared = true;
+            if let Some((key, span)) = new.key().zip(new.unique_for)
+                && self.unique.get(key).is_none_or(|(_, until)| *until <= self.now)
+            {
+                self.unique.insert(key.into(), (id.into(), Timestamp(self.now.0 + span.as_micros() as u64)));
+            }
             if job.tries == 0 {
                 job.spec.expires = job.spec.expires.zip(new.expires).map(|(own, new)| own.max(new));
             }
@@ -177,10 +185,11 @@ impl Twin {
 
     pub(super) fn start(&mut self, taken: &Try) {
         let job = self.job_mut(&taken.job.id);
-        assert_eq!(taken.job.follows_loss, job.holder.is_some());
+        assert_eq!(taken.job.follows_loss, job.holder.is_some() && job.tries > 0);
+        assert!(!taken.is_ahead || job.holder.is_none(), "a lost job is taken ahead");
         job.holder = Some((taken.worker.id.clone(), taken.revision));
-        (job.tries, job.has_started) = (job.tries + 1, true);
-        assert_eq!(taken.job.number, job.tries);
+        assert_eq!(taken.job.number, job.tries + 1);
+        (job.tries, job.has_started) = (job.tries + u32::from(!taken.is_ahead), true);
     }
 
     pub(super) fn end_try(&mut self, end: &TryEnd) -> EndResult {
@@ -191,10 +200,11 @@ impl Twin {
         {
             return self.end_lost_try(end);
         }
-        if job.mark.is_some() {
-            self.cancel(id, true);
+        job.tries = end.number;
+        if let Some(stops) = job.mark {
+            self.cancel(id, stops);
             if let TryOutcome::Returned { job: returned } = &end.outcome {
-                self.mark_returned(returned, true);
+                self.mark_returned(returned, stops);
             }
             return EndResult::Canceled;
         }
@@ -288,7 +298,7 @@ impl Twin {
         let job = self.job(id);
         if self.is_running(job) {
             let mark = &mut self.job_mut(id).mark;
-            *mark = mark.or(stops.then_some(true));
+            *mark = stops.then_some(true).or(*mark);
             return mark.is_some();
         }
         if job.phase == Phase::Queued {
@@ -307,8 +317,8 @@ impl Twin {
 
     fn mark_returned(&mut self, id: &str, stops: bool) {
         let job = self.job(id);
-        if job.phase == Phase::Queued && !job.is_shared && (stops || !self.is_running(job)) {
-            self.job_mut(id).mark = Some(stops);
+        if job.phase == Phase::Queued && !job.is_shared {
+            self.job_mut(id).mark = Some(stops || job.mark == Some(true));
         }
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use coterie_core::base::random::Random;
 use coterie_core::store::{
     Enqueue, JobDetails, JobStatus, KeyRange, Milliseconds, NewJob, NoticeKind, Parent, QueueAction,
-    QueueAnswer, QueueQuery, QueueRefusal, QueueReply, StoreLimits, TryEnd,
+    QueueAnswer, QueueQuery, QueueRefusal, QueueReply, StoreLimits, Take, TryEnd,
 };
 #[cfg(feature = "mutants")]
 use coterie_core::store::{QueueMutant, StoreMutant};
@@ -216,18 +216,19 @@ impl World {
         self.trace.push(format!("{} is lost", worker.id));
         self.members.remove_worker(worker);
         self.invariants.workers.retain(|other| other.id != worker.id);
-        self.lost.extend(self.invariants.running.extract_if(.., |taken| taken.worker.id == worker.id));
+        self.lost.extend(self.invariants.lose_tries_of(worker));
         self.with_twin(|twin| _ = twin.workers.remove(&worker.id));
         self.pass(0);
     }
 
-    /// Ends some tries, and takes up to `most` jobs.
+    /// Ends some tries, and takes up to `most` jobs. In every fourth world, it takes some more ahead.
     pub(super) fn settle(&mut self, worker: &Worker, mut ends: Vec<TryEnd>, most: u64) -> Vec<Try> {
         let client = self.any_client();
         // A worker waits until its copy has the tries that it ends.
         let taken_at = ends.iter().map(|end| end.revision).max().unwrap_or(0);
         self.clients.copied_from = self.clients.copied_from.max(taken_at);
-        let take = (most > 0).then(|| worker.take(most));
+        let ahead = (self.has_faults && self.setup.seed % 4 == 3).then(|| worker.ahead());
+        let take = (most > 0).then(|| Take { ahead, ..worker.take(most) });
         for _ in 0..COMMANDS_MAX {
             let action = QueueAction::Settle { ends: ends.clone(), take: take.clone() };
             let reply = self.send(client, action).expect("it is never refused");
@@ -243,11 +244,20 @@ impl World {
                 continue;
             }
             let (revision, started) = (self.members.answered_at, self.members.now());
-            let tries =
-                offer.taken.into_iter().map(|job| Try { job, worker: worker.clone(), revision, started });
+            assert!(offer.taken.len() as u64 <= most + 3, "it takes too many jobs ahead");
+            let tries = offer.taken.into_iter().zip(0..).map(|(job, at)| Try {
+                job,
+                worker: worker.clone(),
+                revision,
+                started,
+                is_ahead: at >= most,
+            });
             let (tries, is_current): (Vec<_>, _) = (tries.collect(), self.clients.was_current);
             for taken in &tries {
                 self.note_event(if taken.job.follows_loss { "start after a loss" } else { "start" });
+                if taken.is_ahead {
+                    self.note_event("start ahead");
+                }
                 self.invariants.start(taken, is_current, &mut self.members);
             }
             let offered = Offered { worker: worker.clone(), tries, is_current, is_empty: offer.is_empty };

@@ -67,9 +67,9 @@ if sys.platform == "win32":
             limits.basic.flags = _KILL_ON_JOB_CLOSE | _BREAKAWAY_OK | _DIE_ON_UNHANDLED_EXCEPTION
             _SetJobLimits(self._job, _EXTENDED_LIMIT_INFORMATION, ctypes.byref(limits), ctypes.sizeof(limits))
 
-        def spawn(self, arguments: Arguments, pipes: Sequence[Pipe]) -> subprocess.Popen[bytes]:
+        def spawn(self, arguments: Arguments, files: Sequence[int]) -> subprocess.Popen[bytes]:
             """Start the child as a new interpreter. It must start no program before it has received a message."""
-            handles = [pipe.fileno() for pipe in pipes]
+            handles = [*files]
             for handle in handles:
                 os.set_handle_inheritable(handle, True)
             inherited = subprocess.STARTUPINFO(lpAttributeList={"handle_list": handles})
@@ -84,7 +84,7 @@ if sys.platform == "win32":
                 raise
             return child
 
-        def fork(self, main: Callable[[Sequence[int]], object], pipes: Sequence[Pipe]) -> Any:
+        def fork(self, main: Callable[[Sequence[int]], object], files: Sequence[int]) -> Any:
             """Fail, because `FORKS` is empty."""
             raise NotImplementedError("Windows has no fork")
 
@@ -95,13 +95,13 @@ if sys.platform == "win32":
             finally:
                 win32.CloseHandle(self._job)
 
-    def enter(numbers: Sequence[int]) -> list[Pipe]:
-        """In the child, ignore the requests to stop, and return the pipes."""
+    def enter(numbers: Sequence[int]) -> list[int]:
+        """In the child, ignore the requests to stop, and return the files that it has inherited."""
         # A process group of its own keeps Ctrl-C away, but Ctrl-Break goes to all processes of a console.
         signals.ignore_stops()
         for handle in numbers:
             os.set_handle_inheritable(handle, False)
-        return [Pipe(handle) for handle in numbers]
+        return [*numbers]
 
     def waiter_for(pipe: Pipe) -> Callable[[float], bool]:
         """Return a function that waits some seconds for a message, and returns whether there is one."""
@@ -144,21 +144,21 @@ else:
             self._sentinel, self._lifeline = os.pipe()
             self._leader: int | None = None
 
-        def spawn(self, arguments: Arguments, pipes: Sequence[Pipe]) -> subprocess.Popen[bytes]:
+        def spawn(self, arguments: Arguments, files: Sequence[int]) -> subprocess.Popen[bytes]:
             """Start the child as a new interpreter. It must start no program before it has received a message."""
-            with self._starting(pipes) as descriptors:
+            with self._starting(files) as descriptors:
                 child = start_python(arguments(descriptors), stdin=subprocess.DEVNULL, pass_fds=descriptors)
             self._leader = child.pid
             return child
 
-        def fork(self, main: Callable[[Sequence[int]], object], pipes: Sequence[Pipe]) -> Any:
+        def fork(self, main: Callable[[Sequence[int]], object], files: Sequence[int]) -> Any:
             """Fork the child, and return its `multiprocessing.Process`. `main` gets the numbers for `enter`."""
 
             def forked(descriptors: Sequence[int]) -> None:
                 os.close(self._lifeline)
                 main(descriptors)
 
-            with self._starting(pipes) as descriptors, contextlib.ExitStack() as undo:
+            with self._starting(files) as descriptors, contextlib.ExitStack() as undo:
                 context = multiprocessing.get_context("fork")
                 child = context.Process(target=forked, args=[descriptors], daemon=False)
                 # multiprocessing forbids a daemonic process to have children, lest they outlive it. These do not.
@@ -179,17 +179,17 @@ else:
             os.close(self._lifeline)
 
         @contextlib.contextmanager
-        def _starting(self, pipes: Sequence[Pipe]) -> Iterator[list[int]]:
+        def _starting(self, files: Sequence[int]) -> Iterator[list[int]]:
             """Yield the child's descriptors. The child inherits blocked stop signals, until it calls `enter`."""
             mask = signal.pthread_sigmask(signal.SIG_BLOCK, signals.STOPS)
             try:
-                yield [self._sentinel, *(pipe.fileno() for pipe in pipes)]
+                yield [self._sentinel, *files]
             finally:
                 signal.pthread_sigmask(signal.SIG_SETMASK, mask)
                 os.close(self._sentinel)
 
-    def enter(numbers: Sequence[int]) -> list[Pipe]:
-        """In the child, ignore the requests to stop, and return the pipes."""
+    def enter(numbers: Sequence[int]) -> list[int]:
+        """In the child, ignore the requests to stop, and return the files that it has inherited."""
         sentinel, *descriptors = numbers
         # Start a new session, so that Ctrl-C reaches neither this process nor its children.
         os.setsid()
@@ -208,7 +208,7 @@ else:
         pool_follow(sentinel, True)
         # No fork keeps the pipes open, so that the parent notices this process's death.
         os.register_at_fork(after_in_child=functools.partial(_close_once, [*descriptors]))
-        return [Pipe(descriptor) for descriptor in descriptors]
+        return descriptors
 
     def _close_once(descriptors: list[int]) -> None:
         while descriptors:

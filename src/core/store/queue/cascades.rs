@@ -10,7 +10,7 @@ use super::lookups::Found;
 use super::lookups::ReadMode::{Binding, Loose};
 use super::remains::{self, Outcome, reasons};
 use super::{JobState, JobStatus, NoticeKind, QueueMachine, Step};
-use crate::store::scheduler::keys::{self, CHILDREN, LOOP_DEPTH, NEEDED, Note, OUTCOMES, Returned, STOPS};
+use crate::store::scheduler::keys::{self, CHILDREN, LOOP_DEPTH, NEEDED, Note, OUTCOMES, Returned};
 use crate::store::work::TICKETS;
 
 /// The most jobs that are looked at to find out whether a task has occurred before in a loop.
@@ -90,9 +90,8 @@ impl QueueMachine<'_> {
         if job.task.is_empty() {
             return JobVerdict::Run(Vec::new());
         }
-        let mark = self.batch.note(&job.name, Note::Canceled, Loose);
-        if mark.is_some() || job.rules.is_canceled {
-            return JobVerdict::Cancel { stops: mark.is_none_or(|mark| mark == STOPS) };
+        if self.batch.is_canceled(job, Loose) {
+            return JobVerdict::Cancel { stops: self.batch.is_stopped(job, Loose) };
         }
         if job.expiry().is_some_and(|expiry| expiry <= self.now) {
             return JobVerdict::Expire;

@@ -311,6 +311,23 @@ pub struct Take {
     pub profile: Option<WorkerProfile>,
     /// The ids of the only jobs that it wants. They are chosen as if the queue had no others, and no task had limits.
     pub only: Option<Vec<String>>,
+    /// The jobs that it wants after the first `most`, although it cannot start them yet.
+    pub ahead: Option<Ahead>,
+}
+
+/// A request for short jobs that will start soon.
+///
+/// Such a take is not counted as a try until it ends, so the job loses none with its consumer. It is only for the first try
+/// of a job that has further ones, and that has no line, no limit and no expiry. The take stops before any other job.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Wire, Dataclass)]
+#[python(module = "coterie._cluster.recipes.queues.messages")]
+pub struct Ahead {
+    /// The most jobs.
+    pub most: u64,
+    /// The microseconds that they may take together.
+    pub time: u64,
+    /// The tasks whose jobs it wants, sorted by name, each with the microseconds that a job takes.
+    pub durations: Vec<(String, u64)>,
 }
 
 /// The tasks that a worker can run. It is stored with the worker's lease.
@@ -496,5 +513,18 @@ impl WorkerProfile {
     /// Returns a task that the worker lists.
     pub(in crate::store) fn task(&self, task: &str) -> Option<&TaskProfile> {
         self.tasks.binary_search_by(|known| known.task[..].cmp(task)).ok().map(|at| &self.tasks[at])
+    }
+}
+
+impl Ahead {
+    /// Returns how long a job of a task takes, if it is wanted.
+    pub(super) fn duration_of(&self, task: &str) -> Option<u64> {
+        self.durations.binary_search_by(|(known, _)| known[..].cmp(task)).ok().map(|at| self.durations[at].1)
+    }
+
+    /// Returns how many jobs of the shortest task fit.
+    pub(super) fn jobs_max(&self) -> u64 {
+        let shortest = self.durations.iter().map(|(_, duration)| *duration).min();
+        shortest.map_or(0, |duration| self.most.min(self.time / duration.max(1)))
     }
 }

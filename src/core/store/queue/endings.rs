@@ -298,7 +298,7 @@ impl QueueMachine<'_> {
 
     // Cancellation
 
-    /// Removes a job as canceled. With `stops`, the job that it has returned is canceled even if it runs.
+    /// Removes a job as canceled. With `stops`, the job that it has returned is stopped if it runs.
     pub(super) fn cancel(&mut self, job: &Job, stops: bool) -> Step {
         self.begin_step(job.call.len().min(1 << 16))?;
         let record = self.record_of(job, JobStatus::Canceled, job.timing.started());
@@ -320,7 +320,6 @@ impl QueueMachine<'_> {
     pub(super) fn cancel_returned(&mut self, name: &[u8], stops: bool) {
         if let Found::Stored(job) = self.batch.find(name, Binding)
             && job.home != Home::Failed
-            && (stops || !self.batch.is_running(&job))
             && self.batch.note(&job.name, Note::Shared, Binding).is_none()
             && !self.batch.bounds.refuses_puts
         {
@@ -330,13 +329,14 @@ impl QueueMachine<'_> {
 
     /// Lets a job end as canceled: in a further step, or when its try ends.
     pub(super) fn mark_canceled(&mut self, job: &Job, stops: bool) {
+        let stops = stops || self.batch.is_stopped(job, Binding);
         self.batch
             .put(&keys::note(&job.name, Note::Canceled), Bytes::from_static(if stops { STOPS } else { b"" }));
     }
 
     /// Lets a job that is canceled or discarded absorb no more duplicates.
     pub(super) fn release_key(&mut self, job: &Job) {
-        if let Some(group) = job.group().filter(|_| job.rules.unique_until.is_some())
+        if let Some(group) = job.group()
             && self.batch.read(UNIQUE, group, Binding).is_some_and(|key| key.value == job.name)
         {
             self.batch.delete(&[UNIQUE, group].concat());

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::cascades::JobVerdict;
 use super::job::{Home, Job, Timing, group_of};
 use super::lookups::Found;
 use super::lookups::ReadMode::{Binding, Loose};
@@ -23,7 +24,7 @@ const READ_AHEAD: usize = 128;
 enum Absorbers {
     Waiting,
     /// Those that have not ended, and the last one that was enqueued with `unique_for`, within that time.
-    Recent,
+    Recent(Duration),
     /// Those that have not ended.
     Unfinished,
 }
@@ -80,7 +81,7 @@ impl QueueMachine<'_> {
         let mut job = self.new_job(enqueue, new);
         let absorbers = match enqueue.unique_for {
             _ if enqueue.is_periodic => Absorbers::Unfinished,
-            Some(_) => Absorbers::Recent,
+            Some(span) => Absorbers::Recent(span),
             None => Absorbers::Waiting,
         };
         // A duplicate takes some room too: for its record, and for the note that the absorber is shared.
@@ -114,6 +115,13 @@ impl QueueMachine<'_> {
             }
             self.add(&mut job);
             self.claim_key(&job, enqueue.unique_for.filter(|_| !enqueue.is_held));
+            // The try may be killed before it returns this child, which would then escape the cancellation.
+            if parent
+                .is_some_and(|parent| parent.home != Home::Failed && self.batch.is_stopped(parent, Binding))
+            {
+                self.mark_canceled(&job, true);
+                *is_doomed = true;
+            }
         }
         // A child with a key follows only its key, until `record_child` says that it must not be repeated.
         let lineage = lineage.filter(|parent| !(parent.is_repeatable && job.group().is_some()));
@@ -200,9 +208,14 @@ impl QueueMachine<'_> {
     fn absorb(&mut self, new: &Job, absorbers: Absorbers, is_plain: bool) -> Step<Option<Bytes>> {
         let Some(group) = new.group() else { return Ok(None) };
         let Some(mut job) = self.find_absorber(&new.name, group, absorbers) else {
-            let recent = (absorbers == Absorbers::Recent).then(|| self.batch.read(UNIQUE, group, Binding));
+            let recent =
+                matches!(absorbers, Absorbers::Recent(_)).then(|| self.batch.read(UNIQUE, group, Binding));
             return Ok(recent.flatten().map(|key| key.value));
         };
+        if absorbers != Absorbers::Unfinished && job.expiry().is_some_and(|expiry| expiry <= self.now) {
+            self.obey(job, JobVerdict::Expire)?;
+            return self.absorb(new, absorbers, is_plain);
+        }
         let before = (job.rules.expires, job.timing);
         if job.tries == 0 && job.rules.returned.is_none() && !is_plain {
             job.rules.expires = match absorbers {
@@ -218,6 +231,11 @@ impl QueueMachine<'_> {
         if before != (job.rules.expires, job.timing) {
             self.begin_step(job.call.len())?;
             self.rewrite(&mut job);
+        }
+        if let Absorbers::Recent(span) = absorbers
+            && self.batch.read(UNIQUE, group, Binding).is_none()
+        {
+            self.claim_key(&job, Some(span));
         }
         let is_unmarked = !is_plain && self.batch.note(&job.name, Note::Shared, Loose).is_none();
         if is_unmarked && absorbers != Absorbers::Unfinished && !self.batch.bounds.refuses_puts {
@@ -378,7 +396,7 @@ impl QueueMachine<'_> {
             return Ok(());
         };
         self.begin_step(job.call.len())?;
-        let absorbers = if unique_for.is_some() { Absorbers::Recent } else { Absorbers::Waiting };
+        let absorbers = unique_for.map_or(Absorbers::Waiting, Absorbers::Recent);
         if let Some(other) = self.absorb(&job, absorbers, false)? {
             self.remove(&job);
             self.forward_id(&job.name, &other);

@@ -7,7 +7,7 @@ use super::job::{Home, Job};
 use super::remains::Outcome;
 use super::{JobState, JobStatus, StoredKey};
 use crate::store::scheduler::keys::{
-    self, CANCELLATIONS, CONSUMER_PREFIX, DROPS, MOVES, NEEDED, Note, OUTCOMES, RESULTS,
+    self, CANCELLATIONS, CONSUMER_PREFIX, DROPS, MOVES, NEEDED, Note, OUTCOMES, RESULTS, STOPS,
 };
 
 /// The most jobs that may stand for each other in a row. Only keys that no command has written could exceed it.
@@ -132,6 +132,12 @@ impl Batch<'_> {
     /// Returns whether a job is to end as canceled.
     pub(super) fn is_canceled(&self, job: &Job, reading: ReadMode) -> bool {
         job.rules.is_canceled || self.note(&job.name, Note::Canceled, reading).is_some()
+    }
+
+    /// Returns whether a job is to end as canceled, and its try is to be cut short.
+    pub(super) fn is_stopped(&self, job: &Job, reading: ReadMode) -> bool {
+        job.rules.is_canceled
+            || self.note(&job.name, Note::Canceled, reading).is_some_and(|mark| mark == STOPS)
     }
 
     pub(super) fn note(&self, name: &[u8], note: Note, reading: ReadMode) -> Option<Bytes> {

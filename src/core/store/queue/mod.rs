@@ -50,7 +50,7 @@ mod take;
 pub(super) use batch::{Bounds, Changes, QueueKeys};
 pub use batch::{Scan, StoredKey};
 pub use commands::{
-    EndResult, Enqueue, Mark, NewJob, Notice, NoticeKind, Offer, Parent, QueueAction, QueueCommand,
+    Ahead, EndResult, Enqueue, Mark, NewJob, Notice, NoticeKind, Offer, Parent, QueueAction, QueueCommand,
     QueueRefusal, QueueReply, Retention, Take, TakenJob, TaskProfile, Timestamp, TryEnd, TryOutcome,
     WorkerProfile,
 };

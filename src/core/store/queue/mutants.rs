@@ -23,6 +23,8 @@ pub enum QueueMutant {
     GuardIsNotCompared,
     /// A client takes a job without a condition on its task's pause.
     PauseIsNotCompared,
+    /// A job that was taken ahead and lost with its consumer is taken ahead again, so it never runs out of tries.
+    LostJobIsTakenAhead,
 }
 
 impl QueueMutant {
@@ -38,5 +40,6 @@ impl QueueMutant {
         Self::TraceIsLeft,
         Self::GuardIsNotCompared,
         Self::PauseIsNotCompared,
+        Self::LostJobIsTakenAhead,
     ];
 }

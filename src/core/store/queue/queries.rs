@@ -59,7 +59,12 @@ pub(in crate::store) fn answer(
             QueueAnswer::Page(reader.page(*limit, statuses, task.as_deref(), after, *is_brief))
         }
         QueueQuery::ReadHeld { consumer } => QueueAnswer::Details(reader.held(consumer.as_deref())),
-        QueueQuery::ReadStopping => QueueAnswer::Names(reader.batch.index.canceled().map(text).collect()),
+        QueueQuery::ReadStopping => {
+            let is_stopped = |name: &&[u8]| {
+                reader.batch.note(name, Note::Canceled, Loose).is_some_and(|mark| mark == keys::STOPS)
+            };
+            QueueAnswer::Names(reader.batch.index.canceled().filter(is_stopped).map(text).collect())
+        }
         QueueQuery::ReadCounts { now } => {
             QueueAnswer::Counts(reader.batch.index.count(now.0, |rate| keys.rate_room(rate)))
         }
@@ -141,7 +146,8 @@ impl Reader<'_> {
             priority: job.priority,
             created: job.created,
             revision: job.revision,
-            tries: job.tries,
+            // A job that was taken ahead has no try yet.
+            tries: job.tries.max((state.status == JobStatus::Running && !job.consumer.is_empty()).into()),
             error: state.reason.clone(),
             progress: note(Note::Progress),
             ..JobDetails::default()

@@ -40,9 +40,10 @@ impl QueueMachine<'_> {
             && !matches!(end.outcome, TryOutcome::Renewed { .. })
             && self.batch.is_canceled(&job, Binding)
         {
-            self.cancel(&job, true)?;
+            let stops = self.batch.is_stopped(&job, Binding);
+            self.cancel(&job, stops)?;
             if let TryOutcome::Returned { job: returned } = &end.outcome {
-                self.cancel_returned(returned.as_bytes(), true);
+                self.cancel_returned(returned.as_bytes(), stops);
             }
             return Ok(EndResult::Canceled);
         }

@@ -20,8 +20,6 @@ impl QueueMachine<'_> {
                 if !self.batch.is_running(&job) {
                     self.cancel(&job, stops)?;
                     true
-                } else if self.batch.is_canceled(&job, Binding) {
-                    true
                 } else {
                     // Only a worker looks for the mark.
                     let can_stop =
@@ -29,7 +27,7 @@ impl QueueMachine<'_> {
                     if can_stop {
                         self.mark_canceled(&job, true);
                     }
-                    can_stop
+                    can_stop || self.batch.is_canceled(&job, Binding)
                 }
             }
         };

@@ -10,7 +10,7 @@ use super::endings::Success;
 use super::job::{Home, Job, Timing};
 use super::lookups::ReadMode::Binding;
 use super::remains::reasons;
-use super::{NoticeKind, Offer, QueueMachine, Step, Take, TakenJob, Timestamp};
+use super::{Ahead, NoticeKind, Offer, QueueMachine, Step, Take, TakenJob, Timestamp};
 use crate::store::scheduler::keys::{self, CONSUMER_PREFIX, Note};
 use crate::store::scheduler::{Choosing, Selection};
 use crate::store::work::TICKETS;
@@ -43,7 +43,14 @@ impl QueueMachine<'_> {
 
     fn fill(&mut self, take: &Take, offer: &mut Offer) -> Step {
         // The rate limits get their turns back only after this command.
-        if take.most == 0 || !self.batch.changes.refunds.is_empty() {
+        if !self.batch.changes.refunds.is_empty() {
+            return Ok(());
+        }
+        let is_calm =
+            !take.consumer.is_empty() && !self.batch.bounds.refuses_puts && !self.is_short_of_room();
+        let mut ahead = take.ahead.clone().filter(|_| is_calm).unwrap_or_default();
+        let wanted = take.most.saturating_add(ahead.jobs_max()).min(BATCH_ITEMS_MAX);
+        if wanted == 0 {
             return Ok(());
         }
         let consumer = [CONSUMER_PREFIX, take.consumer.as_bytes()].concat();
@@ -57,7 +64,7 @@ impl QueueMachine<'_> {
         let mut passed = BTreeSet::new();
         let mut bytes = 0;
         loop {
-            let most = take.most.min(BATCH_ITEMS_MAX) - offer.taken.len() as u64;
+            let most = wanted - offer.taken.len() as u64;
             if most == 0 || bytes >= OFFER_BYTES_MAX {
                 return Ok(());
             }
@@ -70,7 +77,15 @@ impl QueueMachine<'_> {
             let mut has_ended_any = false;
             for (path, item) in &chosen {
                 self.begin_step(0)?;
-                if let Some(taken) = self.take_job(take, keys::name_of(path), *item)? {
+                let job = self.batch.live_job(keys::name_of(path), Binding);
+                let is_ahead = offer.taken.len() as u64 >= take.most;
+                if let Some((job, item)) = job.as_ref().zip(*item).filter(|_| is_ahead)
+                    && !self.fits_ahead(&mut ahead, job, item)
+                {
+                    return Ok(());
+                }
+                let taken = job.map(|job| self.take_job(take, job, *item, is_ahead)).transpose()?;
+                if let Some(taken) = taken.flatten() {
                     if !take.consumer.is_empty() {
                         self.batch.depend_on(&consumer);
                     }
@@ -170,9 +185,25 @@ impl QueueMachine<'_> {
         choice
     }
 
+    /// Returns whether a job may be taken ahead, and if so, subtracts its duration from the request.
+    fn fits_ahead(&self, ahead: &mut Ahead, job: &Job, chosen: &ChosenItem) -> bool {
+        // After a loss, the job still names its consumer. So one that kills machines runs out of tries.
+        let is_first_try =
+            job.tries == 0 && (job.consumer.is_empty() || queue_mutant!(self, LostJobIsTakenAhead));
+        let is_limited = chosen.line.is_some() || chosen.has_concurrency || chosen.rate.is_some();
+        let is_free = is_first_try && chosen.tries > 1 && !is_limited && job.rules.expires.is_none();
+        let left = ahead.duration_of(&job.task).and_then(|duration| ahead.time.checked_sub(duration));
+        left.filter(|_| is_free).map(|left| ahead.time = left).is_some()
+    }
+
     /// Takes a job that was chosen, or fails it if it has no tries left. Returns nothing if it is not to run after all.
-    fn take_job(&mut self, take: &Take, name: &[u8], chosen: Option<&ChosenItem>) -> Step<Option<TakenJob>> {
-        let Some(mut job) = self.batch.live_job(name, Binding) else { return Ok(None) };
+    fn take_job(
+        &mut self,
+        take: &Take,
+        mut job: Job,
+        chosen: Option<&ChosenItem>,
+        is_ahead: bool,
+    ) -> Step<Option<TakenJob>> {
         self.begin_step(job.call.len())?;
         let follows_loss = !job.consumer.is_empty();
         if follows_loss && !job.task.is_empty() && self.finish_lost_job(&job)? {
@@ -194,7 +225,11 @@ impl QueueMachine<'_> {
             return Ok(None);
         }
         self.obey_limits(chosen);
-        job.tries = job.tries.saturating_add(1);
+        let follows_loss = follows_loss && job.tries > 0;
+        let number = job.tries.saturating_add(1);
+        if !is_ahead {
+            job.tries = number;
+        }
         job.consumer.clone_from(&take.consumer);
         if take.consumer.is_empty() {
             job.timing = Timing::DueAt(take.until);
@@ -203,7 +238,7 @@ impl QueueMachine<'_> {
         }
         self.save(&job);
         if follows_loss && !job.task.is_empty() {
-            self.note_if_room(name, Note::Error, Bytes::from_static(reasons::LOST.as_bytes()));
+            self.note_if_room(&job.name, Note::Error, Bytes::from_static(reasons::LOST.as_bytes()));
         }
         let mut bytes = 0;
         let arguments = arguments.into_iter().take_while(|state| {
@@ -211,7 +246,7 @@ impl QueueMachine<'_> {
             bytes <= ARGUMENT_BYTES_MAX
         });
         let (id, depth, arguments) = (job.id(), job.depth(), arguments.collect());
-        let Job { tries: number, task, call, rules, .. } = job;
+        let Job { task, call, rules, .. } = job;
         Ok(Some(TakenJob { id, number, depth, task, call, follows_loss, needs: rules.needs, arguments }))
     }
 

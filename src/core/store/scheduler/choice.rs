@@ -67,6 +67,8 @@ pub struct ChosenItem {
     pub has_concurrency: bool,
     /// The rate limit that its start must be charged to.
     pub rate: Option<RateRule>,
+    /// How many tries the consumer gives it in all.
+    pub tries: u64,
 }
 
 /// How a command of format 12 chooses. It leaves out the chores.
@@ -198,11 +200,9 @@ impl WorkScheduler {
                 continue;
             }
             bytes += u64::from(item.bytes);
-            if next_try
-                > worker
-                    .and_then(|worker| worker.task(candidate.task))
-                    .map_or(request.tries, |task| task.tries)
-            {
+            let task = worker.and_then(|worker| worker.task(candidate.task));
+            let tries = task.map_or(request.tries, |task| task.tries);
+            if next_try > tries {
                 choice.exhausted.push(path.clone());
                 continue;
             }
@@ -213,7 +213,7 @@ impl WorkScheduler {
             if let Some(RateRoom::Open(room, _)) = candidate.rate.and_then(|rate| rooms.get_mut(&rate.key)) {
                 *room -= 1;
             }
-            choice.items.push(chosen(path, item, candidate));
+            choice.items.push(chosen(path, item, candidate, tries));
         }
         self.explain_rest(&mut candidates, &rooms, &mut choice);
         choice
@@ -391,7 +391,7 @@ fn in_order<'a>(places: impl Iterator<Item = &'a Place> + 'a) -> Ranked<'a> {
     (Box::new(places.map(|place| (Reverse(0_u8), place))) as Box<dyn Iterator<Item = _>>).peekable()
 }
 
-fn chosen(path: &Path, item: &Item, candidate: &Candidate) -> ChosenItem {
+fn chosen(path: &Path, item: &Item, candidate: &Candidate, tries: u64) -> ChosenItem {
     ChosenItem {
         path: path.clone(),
         priority: item.priority,
@@ -400,5 +400,6 @@ fn chosen(path: &Path, item: &Item, candidate: &Candidate) -> ChosenItem {
         line: item.line.clone().filter(|_| !candidate.has_chores),
         has_concurrency: candidate.slots.is_some(),
         rate: candidate.rate.cloned(),
+        tries,
     }
 }

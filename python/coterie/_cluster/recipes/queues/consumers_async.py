@@ -33,6 +33,7 @@ from coterie._cluster.recipes.queues.items import Claim, ItemsInProgress, Reques
 from coterie._cluster.recipes.queues.leases_async import ConsumerLease
 from coterie._cluster.recipes.queues.machines_async import DEFAULT_RETENTION, QueueMachine
 from coterie._cluster.recipes.queues.messages import (
+    Ahead,
     Consumed,
     Done,
     EndResult,
@@ -130,8 +131,8 @@ class QueueConsumer(Uncopied):
         self._ttl = checked_ttl(ttl)
         self.siblings = siblings
         self.source = source
-        #: The consumers of workers that were opened from this one, and close with it. Each keeps its `base` alive.
-        self.derived = weakref.WeakSet[QueueConsumer]()
+        # The consumers of workers that were opened from this one, and close with it. Each keeps its `base` alive.
+        self._derived = weakref.WeakSet[QueueConsumer]()
         self.base: QueueConsumer | None = None
         #: Called with each reply of the machine.
         self.on_reply: Callable[[QueueReply], None] = lambda _: None
@@ -150,6 +151,14 @@ class QueueConsumer(Uncopied):
         self.in_progress = ItemsInProgress(tries)
         self.lease = ConsumerLease(self.context, self.prefix, tries, self._ttl, self._role.profile)
         self.reservations = Reservations(self.machine, self._ttl)
+
+    def derive(self, role: Role) -> QueueConsumer:
+        """Return a new consumer of the same queue for a worker, which closes with this one."""
+        consumer = QueueConsumer(self.context, self.name, self.settings, self.siblings, None, role)
+        self.siblings[object()] = consumer
+        self._derived.add(consumer)
+        consumer.base = self
+        return consumer
 
     def _start_over(self) -> None:
         """Become a new consumer in a forked child or for the next event loop, unless the queue was closed."""
@@ -261,7 +270,7 @@ class QueueConsumer(Uncopied):
         except (OverloadedError, UnavailableError):
             raise  # the request had no effect
         except BaseException:
-            if take.most:
+            if take.most or take.ahead:
                 self.note_lost(request)
             raise
         finally:
@@ -332,11 +341,13 @@ class QueueConsumer(Uncopied):
             )
 
     async def exchange(
-        self, ends: Sequence[TryEnd], count: int, holder: object
+        self, ends: Sequence[TryEnd], count: int, holder: object, ahead: Ahead | None = None
     ) -> tuple[Sequence[EndResult], Taken]:
         """End the first of some tries, and take up to `count` items if the same write has room for that."""
         consumer = self.lease.valid_id()
-        take = self._new_take(consumer, count if consumer and self.failure is None else 0)
+        take = self._new_take(consumer, 0)
+        if consumer and self.failure is None:
+            take = take._replace(most=count, ahead=ahead)
         stored = ends
         if self.reservations.items:
             stored = [
@@ -371,7 +382,7 @@ class QueueConsumer(Uncopied):
 
     async def close(self) -> None:
         """Take no more items. If some are in progress, the last `finish` leaves the queue."""
-        for consumer in [*self.derived]:
+        for consumer in [*self._derived]:
             await consumer.close()
         self.watch.stop(f"the queue {self.name!r}")
         if self.state is State.CLOSED:

@@ -34,6 +34,7 @@ from coterie._cluster.recipes.queues.items import Claim, ItemsInProgress, Reques
 from coterie._cluster.recipes.queues.leases_sync import ConsumerLease
 from coterie._cluster.recipes.queues.machines_sync import DEFAULT_RETENTION, QueueMachine
 from coterie._cluster.recipes.queues.messages import (
+    Ahead,
     Consumed,
     Done,
     EndResult,
@@ -131,8 +132,8 @@ class QueueConsumer(Uncopied):
         self._ttl = checked_ttl(ttl)
         self.siblings = siblings
         self.source = source
-        #: The consumers of workers that were opened from this one, and close with it. Each keeps its `base` alive.
-        self.derived = weakref.WeakSet[QueueConsumer]()
+        # The consumers of workers that were opened from this one, and close with it. Each keeps its `base` alive.
+        self._derived = weakref.WeakSet[QueueConsumer]()
         self.base: QueueConsumer | None = None
         #: Called with each reply of the machine.
         self.on_reply: Callable[[QueueReply], None] = lambda _: None
@@ -151,6 +152,14 @@ class QueueConsumer(Uncopied):
         self.in_progress = ItemsInProgress(tries)
         self.lease = ConsumerLease(self.context, self.prefix, tries, self._ttl, self._role.profile)
         self.reservations = Reservations(self.machine, self._ttl)
+
+    def derive(self, role: Role) -> QueueConsumer:
+        """Return a new consumer of the same queue for a worker, which closes with this one."""
+        consumer = QueueConsumer(self.context, self.name, self.settings, self.siblings, None, role)
+        self.siblings[object()] = consumer
+        self._derived.add(consumer)
+        consumer.base = self
+        return consumer
 
     def _start_over(self) -> None:
         """Become a new consumer in a forked child or for the next event loop, unless the queue was closed."""
@@ -260,7 +269,7 @@ class QueueConsumer(Uncopied):
         except (OverloadedError, UnavailableError):
             raise  # the request had no effect
         except BaseException:
-            if take.most:
+            if take.most or take.ahead:
                 self.note_lost(request)
             raise
         finally:
@@ -331,11 +340,13 @@ class QueueConsumer(Uncopied):
             )
 
     def exchange(
-        self, ends: Sequence[TryEnd], count: int, holder: object
+        self, ends: Sequence[TryEnd], count: int, holder: object, ahead: Ahead | None = None
     ) -> tuple[Sequence[EndResult], Taken]:
         """End the first of some tries, and take up to `count` items if the same write has room for that."""
         consumer = self.lease.valid_id()
-        take = self._new_take(consumer, count if consumer and self.failure is None else 0)
+        take = self._new_take(consumer, 0)
+        if consumer and self.failure is None:
+            take = take._replace(most=count, ahead=ahead)
         stored = ends
         if self.reservations.items:
             stored = [end._replace(revision=self.reservations.stop((end.job, end.revision))) for end in ends]
@@ -368,7 +379,7 @@ class QueueConsumer(Uncopied):
 
     def close(self) -> None:
         """Take no more items. If some are in progress, the last `finish` leaves the queue."""
-        for consumer in [*self.derived]:
+        for consumer in [*self._derived]:
             consumer.close()
         self.watch.stop(f"the queue {self.name!r}")
         if self.state is State.CLOSED:

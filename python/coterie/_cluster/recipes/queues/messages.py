@@ -45,6 +45,22 @@ class WorkerProfile(NamedTuple):
     tasks: Sequence[TaskProfile] = ()
 
 
+class Ahead(NamedTuple):
+    """A request for short jobs that will start soon.
+
+    Such a take is not counted as a try until it ends, so the job loses none with its consumer. It is only for the first
+    try of a job that has further ones, and that has no line, no limit and no expiry. The take stops before any other
+    job.
+    """
+
+    #: The most jobs.
+    most: int
+    #: The microseconds that they may take together.
+    time: int
+    #: The tasks whose jobs it wants, sorted by name, each with the microseconds that a job takes.
+    durations: Sequence[tuple[str, int]] = ()
+
+
 class Take(NamedTuple):
     """A consumer's request for jobs."""
 
@@ -64,6 +80,8 @@ class Take(NamedTuple):
     profile: WorkerProfile | None = None
     #: The ids of the only jobs that it wants. They are chosen as if the queue had no others, and no task had limits.
     only: Sequence[str] | None = None
+    #: The jobs that it wants after the first `most`, although it cannot start them yet.
+    ahead: Ahead | None = None
 
 
 class Consumed(NamedTuple):

@@ -95,12 +95,12 @@ class QueueWatch(Follower):
 
     # Waiting and waking
 
-    def await_item(self, lull: Lull, timeout: float) -> None:
-        """Wait until an item may have become free after a lull began."""
+    def await_item(self, lull: Lull, timeout: float, is_over: Callable[[], bool] | None = None) -> None:
+        """Wait until an item may have become free after a lull began, unless that is so already or `is_over` says so."""
         with self.changed:
             self.check()
             self._listen(lull)
-            if self.is_current(lull):
+            if self.is_current(lull) if is_over is None else not is_over():
                 with self._sleeping(timeout, lull.due) as wait:
                     self.changed.wait(wait)
 
@@ -117,10 +117,16 @@ class QueueWatch(Follower):
             if self._awaits_end:
                 self.changed.notify()
 
-    def wake_next(self) -> None:
+    def wake_next(self, count: int = 1) -> None:
         """Pass a wake-up on. An event wakes only one caller, and only one has a timer for the next delayed item."""
         with self.changed:
-            self.changed.notify()
+            for _ in range(count):
+                self.changed.notify()
+
+    def wake_all(self) -> None:
+        """Wake all waiting callers."""
+        with self.changed:
+            self.changed.notify_all()
 
     @contextlib.contextmanager
     def _sleeping(self, timeout: float, due: float) -> Iterator[float]:

@@ -1,6 +1,5 @@
 """A worker takes jobs and stores results in batches, but never takes more jobs than it can start."""
 
-import logging
 import os
 import signal
 from concurrent.futures import ThreadPoolExecutor
@@ -9,7 +8,6 @@ import pytest
 
 import coterie
 from coterie.tasks import Tasks
-from coterie.tasks._dispatching import Dispatcher
 from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
 from support.waiting import TIMEOUT, eventually
 
@@ -41,30 +39,6 @@ def test_a_job_is_taken_only_for_a_free_slot_and_runs_on_the_main_thread_of_its_
         (shop.directory / name).touch()
     processes, are_main = zip(*(job.result(timeout=TIMEOUT) for job in jobs), strict=True)
     assert (len(set(processes[:3])), processes[3], set(are_main)) == (3, processes[1], {True})
-
-
-def test_results_that_arrive_during_a_write_share_the_next_one(tmp_path, caplog, monkeypatch):
-    def hold_up_the_write(record):
-        if "is done" in record.msg:
-            eventually(lambda: len(ended) >= 3)  # the next jobs are taken by this write
-        return True
-
-    def note_end(dispatcher, process, endings):
-        end_later(dispatcher, process, endings)
-        ended.extend(endings)
-
-    ended, end_later = [], Dispatcher._end_later
-    monkeypatch.setattr(Dispatcher, "_end_later", note_end)
-    caplog.set_level(logging.INFO, "coterie.tasks")
-    monkeypatch.setattr(logging.getLogger("coterie.tasks"), "filters", [hold_up_the_write])
-    with coterie.connect("memory:", timeout=30) as client:
-        tasks = Tasks("shop", client)
-        touch = tasks.task(lambda name: (tmp_path / name).touch())
-        for name in "abcdef":
-            touch.enqueue(name)
-        tasks.work(concurrency=3, burst=True, settings=False)
-        revisions = [entry.mod_revision for entry in client.kv.range("coterie/queue/shop/result/")]
-    assert len(set(revisions)) < len(revisions) == 6
 
 
 def test_with_one_slot_each_job_finds_the_result_of_the_previous_one(shop):

@@ -1,0 +1,136 @@
+"""The tries that one process holds, as its worker knows them from the journal."""
+
+from __future__ import annotations
+
+import collections
+import itertools
+from collections.abc import Sequence
+from dataclasses import dataclass
+from math import inf
+
+from coterie._coterie import Journal
+from coterie.tasks._pace import WITHDRAWAL_DELAY, Pace
+from coterie.tasks._protocol import DONE, STAGE, decode_outcome, decode_stage
+from coterie.tasks._running import Outcome, Stage
+from coterie.tasks._settling import START_DELAY, Ending
+from coterie.tasks._tries import Try
+
+#: Seconds that a process gets to begin a job, which may need an import, and to end its hooks.
+ANSWER_TIMEOUT = 300.0
+#: Returns a job to the queue at once, without using up a try.
+REQUEUED = Outcome("postponed")
+
+
+@dataclass(slots=True)
+class Holding:
+    """A try that a process has got, and has not ended."""
+
+    current: Try
+    deadline: float
+    limit: float = ANSWER_TIMEOUT
+    stage: Stage = "not started"
+    has_started: bool = False
+
+
+class Holdings:
+    """One thread may use it at a time. Its times are those of `Journal.now`."""
+
+    def __init__(self, journal: Journal, slots: int, *, reports_starts: bool) -> None:
+        self._journal = journal
+        self._reports_starts = reports_starts
+        self.pace = Pace(slots)
+        #: The tries by their numbers, which count from 0 in the order in which the process gets them.
+        self.held: dict[int, Holding] = {}
+        self.next_number = 0
+        #: The tries that have ended or were withdrawn, until the caller removes them.
+        self.endings: list[Ending] = []
+        #: How many tries the process has got, without those that have not started.
+        self.count = 0
+        #: The highest number in any entry.
+        self.latest_entry = -1
+        #: No started try has an earlier deadline.
+        self.first_deadline = inf
+        # For each batch with jobs that were taken ahead: when they are withdrawn, and the number after the last.
+        self._batches = collections.deque[tuple[float, int]]()
+        # When to report that each try still runs, with its number.
+        self._unreported = collections.deque[tuple[float, int]]()
+
+    def add(self, tries: Sequence[Try], *, is_ahead: bool) -> None:
+        """Number some new tries."""
+        now = Journal.now()
+        deadline = now + ANSWER_TIMEOUT
+        for number, current in enumerate(tries, first := self.next_number):
+            self.held[number] = Holding(current, deadline)
+        self.next_number += len(tries)
+        self.count += len(tries)
+        if is_ahead:
+            self._batches.append((now + WITHDRAWAL_DELAY, self.next_number))
+        if self._reports_starts:
+            self._unreported += zip(itertools.repeat(now + START_DELAY), range(first, self.next_number))
+
+    def read(self) -> None:
+        """Apply the new entries of the journal."""
+        held = self.held
+        samples = self.pace.samples
+        for kind, number, claimed, written, content in self._journal.read():
+            self.latest_entry = max(self.latest_entry, number)
+            if kind == STAGE:
+                self._note_stage(held[number], written, content)
+                continue
+            holding = held.pop(number)
+            current = holding.current
+            current.seconds = written - claimed
+            if holding.has_started:
+                samples.setdefault(current.attempt.task, []).append(current.seconds)
+            else:
+                self.count -= 1
+            outcome = Outcome("done", result=content) if kind == DONE else decode_outcome(content)
+            self.endings.append((current, outcome))
+
+    def _note_stage(self, holding: Holding, time: float, content: bytes) -> None:
+        task, tries, limit, holding.stage = decode_stage(content)
+        if not holding.has_started:
+            holding.has_started = True
+            holding.limit = limit or inf
+            holding.deadline = time + holding.limit
+            self.first_deadline = min(self.first_deadline, holding.deadline)
+            holding.current.note_start(task, tries)
+
+    def count_unclaimed(self) -> int:
+        """Return the number of tries that the process has not begun."""
+        return self.next_number - self._journal.withdraw(0)
+
+    def withdraw(self) -> None:
+        """End the tries that the process has not begun. From now on, it skips them."""
+        numbers = range(self._journal.withdraw(self.next_number), self.next_number)
+        self.endings += [(self.held.pop(number).current, REQUEUED) for number in numbers]
+        self.count -= len(numbers)
+        self._batches.clear()
+
+    def withdraw_if_late(self) -> None:
+        """Withdraw, if a job that was taken ahead has waited for too long."""
+        unclaimed = self._journal.withdraw(0)
+        while self._batches and self._batches[0][1] <= unclaimed:
+            self._batches.popleft()
+        if self._batches and Journal.now() >= self._batches[0][0]:
+            self.withdraw()
+            self.pace.forget()
+
+    def pop_still_running(self) -> list[Try]:
+        """Return the tries that have run for `START_DELAY`, each only once."""
+        now = Journal.now()
+        tries = []
+        while self._unreported and (self._unreported[0][0] <= now or self._unreported[0][1] not in self.held):
+            number = self._unreported.popleft()[1]
+            if (holding := self.held.get(number)) is None:
+                continue
+            if holding.has_started:
+                tries.append(holding.current)
+            else:
+                self._unreported.append((now + START_DELAY, number))
+        return tries
+
+    def seconds_until_due(self) -> float:
+        """Return the time until there may be tries to withdraw or to report."""
+        times = [queue[0][0] for queue in (self._batches, self._unreported) if queue]
+        return min(times, default=inf) - Journal.now()

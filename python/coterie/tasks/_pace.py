@@ -1,0 +1,53 @@
+"""Decides how many jobs a process takes ahead, by the measured durations of their tasks."""
+
+from __future__ import annotations
+
+from coterie._cluster.recipes.queues.messages import Ahead
+from coterie._cluster.recipes.queues.new_items import BATCH_MAX
+
+#: A process takes as many jobs as it will start within this many seconds.
+_HORIZON = 0.005
+#: The seconds after which the worker withdraws a job that was taken ahead. That leaves time for the write.
+WITHDRAWAL_DELAY = 0.03
+# No job that is longer is taken ahead, however many slots the process has.
+_DURATION_MAX = 0.02
+
+
+class Pace:
+    """The recent tries of one process."""
+
+    def __init__(self, slots: int) -> None:
+        self._slots = slots
+        # The seconds of each short task.
+        self._durations: dict[str, float] = {}
+        #: For each task, the seconds of the tries that have ended since the latest request.
+        self.samples: dict[str, list[float]] = {}
+        # The tries since the latest long one. A task whose durations vary must not cause large withdrawals.
+        self._streak = 0
+
+    def forget(self) -> None:
+        """Start over, because jobs have waited for too long."""
+        self._durations.clear()
+        self.samples.clear()
+        self._streak = 0
+
+    def ahead(self, queued: int, most: float) -> Ahead | None:
+        """Return what to take, besides the jobs that are queued. An idle or stuck process takes nothing ahead."""
+        if not self.samples:
+            return None
+        for task, samples in self.samples.items():
+            mean = sum(samples) / len(samples)
+            if mean > _DURATION_MAX:
+                self._durations.pop(task, None)
+                self._streak = 0
+            else:
+                self._durations[task] = (self._durations.get(task, mean) + mean) / 2
+                self._streak += len(samples)
+        self.samples.clear()
+        costs = sorted(
+            (task, round(1e6 * seconds / self._slots)) for task, seconds in self._durations.items()
+        )
+        shortest = min((cost for _, cost in costs), default=0)
+        time = round(1e6 * _HORIZON) - queued * shortest
+        count = min(min(2 * self._streak, BATCH_MAX) - queued, most)
+        return Ahead(int(count), time, costs) if costs and count > 0 and time >= shortest else None

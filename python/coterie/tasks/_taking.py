@@ -1,0 +1,89 @@
+"""Takes the jobs of one queue for a worker's processes, and lets them wait while none can start."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Sequence
+from math import inf
+
+from coterie._cluster.recipes.queues.consumers_sync import Taken
+from coterie._cluster.recipes.queues.messages import Ahead, EndResult, TryEnd
+from coterie._cluster.recipes.queues.new_items import BATCH_MAX
+from coterie._cluster.recipes.queues.queues_sync import WorkItem, WorkQueue, consumer_of
+from coterie._cluster.recipes.queues.watches_sync import Lull
+
+
+class Taker:
+    """Any number of threads may use it. They share what they learn, so that one new job causes only one request."""
+
+    def __init__(self, queue: WorkQueue) -> None:
+        self.queue = queue
+        self._consumer = consumer_of(queue)
+        self._lock = threading.Lock()
+        # The latest answer, if it was that no further job can start.
+        self._lull: Lull | None = None
+        # The latest revision at which that was so.
+        self._revision = 0
+        # The number of requests for jobs that have no answer yet.
+        self._open = 0
+
+    def exchange(
+        self, ends: Sequence[TryEnd], most: int, ahead: Ahead | None = None
+    ) -> tuple[Sequence[EndResult], list[WorkItem]]:
+        """End the first of some tries, and take up to `most` jobs. Return what has become of each end, and the jobs."""
+        consumer = self._consumer
+        if not (most or ahead):
+            return consumer.exchange(ends, 0, self)[0], []
+        results: Sequence[EndResult] = ()
+        taken = Taken()
+        with self._lock:
+            self._open += 1
+        try:
+            if ends:
+                results, taken = consumer.exchange(ends, min(most, BATCH_MAX), self, ahead)
+            else:
+                taken = consumer.take(min(most, BATCH_MAX), self)
+        finally:
+            self._note_answer(taken.lull)
+        return results, [WorkItem(consumer, claim) for claim in taken.claims]
+
+    def _note_answer(self, lull: Lull | None) -> None:
+        with self._lock:
+            self._open -= 1
+            if lull is None or lull.revision >= self._revision:
+                self._lull = lull
+                self._revision = self._revision if lull is None else lull.revision
+
+    def may_have_jobs(self) -> bool:
+        """Return whether a request is worthwhile. After a lull, the answer to an open one will tell."""
+        if (lull := self._lull) is None:
+            return True
+        return not (self._open or (self._consumer.watch.is_current(lull) and time.time() < lull.due))
+
+    def await_jobs(self, seconds: float, is_over: Callable[[], bool]) -> None:
+        """Wait for some time at most, until a request may be worthwhile or `interrupt` is called."""
+        if (lull := self._lull) is not None:
+            self._consumer.watch.await_item(
+                lull._replace(due=inf) if self._open else lull,
+                seconds,
+                lambda: self._lull is not lull or self.may_have_jobs() or is_over(),
+            )
+
+    def pass_on(self) -> None:
+        """After a request, wake a waiting thread if it has jobs to take, or something else to wait for."""
+        watch = self._consumer.watch
+        lull = self._lull
+        if lull is None:
+            watch.wake_next(2)  # so that many idle processes get busy within few writes
+        elif lull.due < inf or lull.awaits_end or lull.awaits_resume or not watch.is_current(lull):
+            watch.wake_next()
+
+    def look_again(self) -> None:
+        """Make a request worthwhile, because a change may have happened whose event has not arrived."""
+        self._lull = None
+        self._consumer.watch.wake_next()
+
+    def interrupt(self) -> None:
+        """End all waits."""
+        self._consumer.watch.wake_all()
