@@ -1,9 +1,9 @@
-"""Compares how fast a backlog of jobs is enqueued and run with ardiq, streaq and pgqueuer.
+"""Compares how fast a backlog of jobs is enqueued and run with cauli, gylo, ardiq, streaq and pgqueuer.
 
-    python benches/bench_backlogs.py [--jobs 10000] [--rounds 3] [NAME…]
+    python benches/bench_backlogs.py [--jobs 30000] [--rounds 3] [NAME…]
 
 `make set-up-bench` installs the peers. Each backlog gets a new server that syncs every write: one member, Redis with
-`appendfsync always`, or PostgreSQL. A job is a coroutine that notes the time. All but pgqueuer store its result. The peers
+`appendfsync always`, or PostgreSQL. A job is a coroutine that notes the time. All but pgqueuer store its result. All
 take jobs ahead, which is their default. CPU time is that of the worker and the server.
 """
 
@@ -30,6 +30,8 @@ import coterie
 
 #: For each contestant: its module in `task_apps`, and the arguments of `python -m` for its worker.
 PEERS = {
+    "cauli": ("with_cauli", "with_cauli"),
+    "gylo": ("with_gylo", "with_gylo"),
     "ardiq": ("with_ardiq", "ardiq run with_ardiq:app --quiet"),
     "streaq": ("with_streaq", "streaq run with_streaq:worker"),
     "pgqueuer": ("with_pgqueuer", "with_pgqueuer"),
@@ -51,7 +53,7 @@ ROWS = [
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--jobs", type=int, default=10_000, help="in each backlog")
+    parser.add_argument("--jobs", type=int, default=30_000, help="in each backlog")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("peers", nargs="*", default=[*PEERS], metavar="NAME", help="by default all peers")
     options = parser.parse_args()
@@ -59,10 +61,11 @@ def main() -> None:
     rates: dict[tuple[str, str], list[float]] = defaultdict(list)
     for _ in range(options.rounds):
         for name in [*peers, *OURS]:
-            enqueued, few, _ = run_backlog(name, options.jobs, 8)
+            # With few slots, gylo polls, and would take minutes.
+            enqueued, few, _ = run_backlog(name, options.jobs // (10 if name == "gylo" else 1), 8)
             measured = {"enqueue": enqueued, "few": few}
             if name != "eight processes":
-                _, measured["many"], measured["cpu"] = run_backlog(name, options.jobs, 256)
+                measured["enqueue"], measured["many"], measured["cpu"] = run_backlog(name, options.jobs, 256)
             for kind, rate in measured.items():
                 rates[kind, name].append(rate)
     for title, kind, ours in ROWS:
@@ -106,7 +109,7 @@ def server_for(name: str) -> Iterator[None]:
         with coterie.Cluster(1, processes=True) as cluster:
             os.environ.update(COTERIE_URL=cluster.url, COTERIE_SECRET=cluster.secret.decode())
             yield
-    elif name == "pgqueuer":
+    elif name in ("gylo", "pgqueuer"):
         with postgres_server() as server:
             os.environ["BENCH_POSTGRES_PORT"] = str(server.port)
             yield

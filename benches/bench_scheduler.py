@@ -22,7 +22,6 @@ from statistics import median
 import psutil
 
 import coterie
-from coterie._cluster.recipes.queues.items import claim_of, mark_ended
 from coterie._cluster.recipes.queues.messages import Consumed
 from coterie.tasks import Tasks
 from coterie.tasks._taking import Taker
@@ -101,14 +100,12 @@ def time_takes(tasks: Tasks) -> list[float]:
     times = []
     with tasks._store.worker_queue() as queue:  # noqa: SLF001 - the request that a worker sends
         taker = Taker(queue)
-        _, [item] = taker.exchange((), 1)
+        _, [claim] = taker.exchange((), 1)
         for _ in range(TAKES):
             start = time.perf_counter()
-            _, [taken] = taker.exchange([claim_of(item).end(Consumed(), 1)], 1)
+            _, [claim] = taker.exchange([claim.end(Consumed(), 1)], 1)
             times.append(time.perf_counter() - start)
-            mark_ended(item)
-            item = taken
-        item.done()
+        taker.exchange([claim.end(Consumed(), 1)], 0)
     return times
 
 

@@ -71,7 +71,7 @@ fn conversion(variant: &Variant, module: &str) -> Result<(TokenStream, TokenStre
     let shown = quote!(#pattern => {
         let class = crate::words::class!(py, #module, #name)?;
         let fields: [pyo3::Bound<'_, pyo3::PyAny>; _] = [#(crate::words::PythonValue::show(#bindings, py)?),*];
-        class.call1(pyo3::types::PyTuple::new(py, fields)?)
+        crate::words::instance(class, pyo3::types::PyTuple::new(py, fields)?)
     });
     let names = variant.fields.iter().map(field_name).collect::<Result<Vec<_>>>()?;
     let value = variant.value(

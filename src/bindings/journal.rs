@@ -29,10 +29,14 @@ struct Words {
     /// The positions of the writer and of the reader.
     tail: AtomicU64,
     head: AtomicU64,
-    rings: AtomicU32,
+    /// 1 if the bell has rung since the reader last reset it.
+    bell: AtomicU32,
     asleep: AtomicU32,
     wants_message: AtomicBool,
 }
+
+/// The most bytes that are kept after a large entry.
+const SPARE_BYTES_MAX: usize = 1 << 16;
 
 /// The kind of an entry, the number of its job, when that job was claimed, when the entry was written, and its content.
 type Entry<'py> = (u32, u64, f64, f64, Bound<'py, PyBytes>);
@@ -57,7 +61,7 @@ impl Journal {
     }
 
     fn sleep_words(&self) -> SleepWords<'_> {
-        SleepWords { word: &self.words().rings, asleep: &self.words().asleep }
+        SleepWords { word: &self.words().bell, asleep: &self.words().asleep }
     }
 }
 
@@ -111,6 +115,7 @@ impl Journal {
     ) -> PyResult<()> {
         let mut body = self.body.lock_py_attached(await_room.py()).map_err(|_| damaged())?;
         body.clear();
+        body.shrink_to(SPARE_BYTES_MAX);
         body.extend([job.to_le_bytes(), claimed.to_le_bytes(), now().to_le_bytes()].as_flattened());
         body.extend(content);
         let (words, mut writer) = (self.words(), FragmentWriter::new(BodyKind::Bytes, kind));
@@ -144,16 +149,22 @@ impl Journal {
         entries.collect()
     }
 
-    /// Return how often the bell has rung, modulo 2**32.
-    fn rings(&self) -> u32 {
-        self.words().rings.load(SeqCst)
-    }
-
     /// Ring the bell. Return whether the reader waits for something else, and has asked for a message.
     fn ring(&self) -> bool {
-        self.words().rings.fetch_add(1, SeqCst);
-        self.sleepers.wake(Sleeper::Helper, self.sleep_words());
+        if self.words().bell.swap(1, SeqCst) == 0 {
+            self.sleepers.wake(Sleeper::Helper, self.sleep_words());
+        }
         self.words().wants_message.swap(false, SeqCst)
+    }
+
+    /// Return whether the bell has rung since ``reset``.
+    fn has_rung(&self) -> bool {
+        self.words().bell.load(SeqCst) != 0
+    }
+
+    /// Forget that the bell has rung.
+    fn reset(&self) {
+        self.words().bell.store(0, SeqCst);
     }
 
     /// Set what the next ``ring`` returns.
@@ -161,11 +172,11 @@ impl Journal {
         self.words().wants_message.store(is_wanted, SeqCst);
     }
 
-    /// Wait at most ``seconds`` seconds until the number of rings differs from ``rings``.
-    fn wait(&self, py: Python<'_>, rings: u32, seconds: f64) {
+    /// Wait at most ``seconds`` seconds until the bell has rung.
+    fn wait(&self, py: Python<'_>, seconds: f64) {
         let until = system::now() + Duration::try_from_secs_f64(seconds).unwrap_or_default();
         py.detach(|| {
-            crate::forks::idle(|| self.sleepers.wait(Sleeper::Helper, self.sleep_words(), rings, until))
+            crate::forks::idle(|| self.sleepers.wait(Sleeper::Helper, self.sleep_words(), 0, until))
         });
     }
 }

@@ -10,7 +10,9 @@ use coterie_core::base::time::Instant;
 use pyo3::IntoPyObjectExt;
 use pyo3::exceptions::{PyTypeError, PyValueError};
 use pyo3::prelude::*;
-use pyo3::types::{PyBytes, PyDict, PyList, PyString, PyTuple};
+use pyo3::types::{PyBytes, PyDict, PyList, PyString, PyTuple, PyType};
+
+use crate::cached::intern;
 
 /// A value that can be converted to a Python object and back.
 pub(crate) trait PythonValue: Sized {
@@ -40,6 +42,20 @@ macro_rules! dataclasses {
     ($($type:ident)*) => { $(coterie_core::$type!();)* };
 }
 pub(crate) use dataclasses;
+
+/// Calls a class with all its fields. The constructor of a named tuple is Python code that only passes them on.
+pub(crate) fn instance<'py>(
+    class: &Bound<'py, PyType>,
+    fields: Bound<'py, PyTuple>,
+) -> PyResult<Bound<'py, PyAny>> {
+    if class.is_subclass_of::<PyTuple>()? {
+        return class
+            .py()
+            .get_type::<PyTuple>()
+            .call_method1(intern!(class.py(), "__new__"), (class, fields));
+    }
+    class.call1(fields)
+}
 
 /// Reads the field `name` of `value`. Error messages include the class name and the field name.
 pub(crate) fn field<'py, T: PythonValue>(

@@ -388,7 +388,6 @@ class Tasks(HasStore):
         from coterie.tasks._draining import Drain
         from coterie.tasks._planning import plan_for
         from coterie.tasks._plans import StartupPlan
-        from coterie.tasks._simulated import SimulatedJobProcess
         from coterie.tasks._worker import Options, Worker, log_store, run_worker
 
         options = Options(
@@ -404,7 +403,7 @@ class Tasks(HasStore):
             # The default must not depend on the machine, or a seed would not replay.
             # The jobs of a simulated worker are threads in any case, and it opens no port.
             options = options._replace(concurrency=options.concurrency or 1, processes=None, metrics=None)
-            Worker({self._store: StartupPlan(forwards=False)}, options, SimulatedJobProcess).run()
+            Worker({self._store: StartupPlan(forwards=False)}, options, is_simulated=True).run()
         elif (
             options == Options(None, None, None, burst=True)
             and not fork

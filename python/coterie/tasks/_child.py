@@ -8,17 +8,26 @@ import contextvars
 import functools
 import threading
 from collections.abc import Coroutine, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from coterie._base.system import signals, trees
 from coterie._cluster.connect.hosting import never_host
 from coterie._coterie import Journal
 from coterie.tasks import _framework as framework
+from coterie.tasks._coroutine_jobs import CoroutineJobs, Tries
 from coterie.tasks._protocol import ClaimedJob, WorkerConnection
-from coterie.tasks._running import Outcome, Scope, outcome_of, run
+from coterie.tasks._running import (
+    Outcome,
+    Scope,
+    needs_only_loop,
+    outcome_of,
+    prepare_call,
+    run_call,
+    run_call_in_loop,
+)
 from coterie.tasks._shared_child import SharedChild
 from coterie.tasks._stacks import Place, StackServer
-from coterie.tasks._store import JobStore
+from coterie.tasks._store import JobCall, JobStore
 
 
 def main(numbers: Sequence[int], store: JobStore | None = None) -> None:
@@ -34,8 +43,16 @@ def main(numbers: Sequence[int], store: JobStore | None = None) -> None:
         runner.close()
 
 
+class _ReadyJob(NamedTuple):
+    job: ClaimedJob
+    call: JobCall
+
+
 class _Child:
     """Sets the process up. If it has only one slot, its main thread then runs one job after another."""
+
+    _store: JobStore
+    _context: contextvars.Context
 
     def __init__(
         self, worker: WorkerConnection, loop: asyncio.AbstractEventLoop, stacks: StackServer
@@ -45,6 +62,8 @@ class _Child:
         self._loop = loop
         # `_run`, once the loop has been used.
         self._loop_runner: framework.LoopRunner | None = None
+        # The job that runs next.
+        self._ready: _ReadyJob | None = None
 
     def serve(self, store: JobStore | None) -> None:
         worker = self._worker
@@ -75,42 +94,88 @@ class _Child:
         worker.send("stopped", None)
 
     def _serve_one_by_one(self, store: JobStore, context: contextvars.Context) -> None:
+        self._store = store
+        self._context = context
+        self._worker.refuse_calls()
+        self._worker.send_ready()
+        while (ready := self._ready or self._await_job()) is not None:
+            self._ready = None
+            if self._needs_only_loop(ready):
+                self._use_loop()
+                CoroutineJobs(self._loop, self._coroutines(ready)).run()
+            else:
+                self._run_in_scope(*ready)
+
+    def _await_job(self) -> _ReadyJob | None:
+        """Wait for a job. Meanwhile the loop runs, so that connection pools notice what their servers do."""
+        while (ready := self._next_job()) is None:
+            if self._loop_runner is not None or asyncio.all_tasks(self._loop):
+                self._use_loop()
+                trees.run_until_readable(self._loop, self._worker.pipe)
+            if self._worker.receive()[0] == "stop":
+                break
+        return ready
+
+    def _next_job(self) -> _ReadyJob | None:
+        """Claim a queued job, and find its task."""
         worker = self._worker
-        worker.refuse_calls()
-        worker.send_ready()
-        while (job := self._next_job()) is not None:
+        while (job := worker.claim()) is not None:
             if worker.plan.forwards:
                 worker.accept_calls(worker.receive_reply)
             if framework.is_loaded():
                 framework.before_job(self._loop_runner)
-                context.run(framework.prepare_context)
-            outcome = self._run_job(store, job, Scope(self._run, context))
-            signals.cancel_alarm()  # it would kill the next job
-            if self._loop.is_closed():  # by a task that took it for its own
-                self._loop = asyncio.new_event_loop()
-                asyncio.set_event_loop(self._loop)
-            if worker.plan.forwards:
-                worker.refuse_calls()  # a thread of the job would otherwise take the next job for its reply
-            worker.end(job, outcome)
-            worker.settle_if_low()
-            if framework.is_loaded():
-                framework.after_job(self._loop_runner)
+                self._context.run(framework.prepare_context)
+            self._stacks.places = {}
+            # Not in a copy of the context, because what the import of a task's module sets must hold for all jobs.
+            if not isinstance(call := prepare_call(self._store, job.attempt, self._context.run), Outcome):
+                return _ReadyJob(job, call)
+            self._end(job, call)
+        return None
 
-    def _run_job(self, store: JobStore, job: ClaimedJob, scope: Scope) -> Outcome:
+    def _needs_only_loop(self, ready: _ReadyJob) -> bool:
+        return needs_only_loop(self._store, ready.call) and not framework.is_loaded()
+
+    def _run_in_scope(self, job: ClaimedJob, call: JobCall) -> None:
+        scope = Scope(self._run, self._context.copy())
         self._stacks.places = {job.attempt.job: Place(threading.get_ident(), lambda: scope.awaited)}
-        return run(store, job.attempt, scope, functools.partial(self._worker.note_stage, job))
+        outcome = run_call(
+            self._store, job.attempt, call, scope, functools.partial(self._worker.note_stage, job)
+        )
+        if self._loop.is_closed():  # by a task that took it for its own
+            self._loop = asyncio.new_event_loop()
+            asyncio.set_event_loop(self._loop)
+        self._end(job, outcome)
 
-    def _next_job(self) -> ClaimedJob | None:
-        """Wait for a job. Meanwhile the loop runs, so that connection pools notice what their servers do."""
+    def _coroutines(self, first: _ReadyJob) -> Tries:
+        """Yield a job's coroutine, and those of the queued jobs up to the first that needs more than the loop."""
+        thread = threading.get_ident()
+        ready: _ReadyJob | None = first
+        while ready is not None and self._needs_only_loop(ready):
+            job, call = ready
+            report = functools.partial(self._worker.note_stage, job)
+            coroutine = run_call_in_loop(self._store, job.attempt, call, None, report)
+            self._stacks.places = {job.attempt.job: Place(thread, lambda: coroutine)}  # noqa: B023 - only this job
+            self._note_end(job, (yield coroutine, self._context.copy()))
+            ready = None if framework.is_loaded() else self._next_job()
+        self._ready = ready
+
+    def _end(self, job: ClaimedJob, outcome: Outcome) -> None:
+        self._note_end(job, outcome)
+        if framework.is_loaded():
+            framework.after_job(self._loop_runner)
+
+    def _note_end(self, job: ClaimedJob, outcome: Outcome) -> None:
         worker = self._worker
-        while (job := worker.claim()) is None:
-            if self._loop_runner is not None or asyncio.all_tasks(self._loop):
-                self._run(trees.readable(worker.pipe))
-            if worker.receive()[0] == "stop":
-                break
-        return job
+        signals.cancel_alarm()  # it would kill the next job
+        if worker.plan.forwards:
+            worker.refuse_calls()  # a thread of the job would otherwise take the next job for its reply
+        worker.end(job, outcome)
+        worker.settle_if_low()
 
-    def _run(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+    def _use_loop(self) -> None:
         self._loop_runner = self._run
         asyncio.set_event_loop(self._loop)  # `asyncio.run` in a task unsets it
+
+    def _run(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        self._use_loop()
         return self._loop.run_until_complete(coroutine)

@@ -9,7 +9,6 @@ import functools
 import hashlib
 import json
 import logging
-import os
 import threading
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
@@ -20,6 +19,7 @@ from coterie._cluster.client.cores import OUTAGES
 from coterie._cluster.recipes.queues.messages import Parent, ParentEnded, ReadChildren, RecordChildren, Report
 from coterie._cluster.recipes.queues.new_items import BATCH_MAX
 from coterie._cluster.recipes.queues.producers_sync import error_of
+from coterie._coterie import forks_generation
 from coterie.exceptions import QuotaError
 from coterie.tasks._store import JobStore
 from coterie.tasks._values import encode_result
@@ -109,7 +109,8 @@ class Run:
         self.is_drained = is_drained
         #: How many ancestors the job has.
         self.depth = depth
-        self.process = os.getpid()
+        #: Differs from `forks_generation()` in a process that the try has forked.
+        self.generation = forks_generation()
         #: The ids of the jobs that the try has enqueued, each with the name of its record if `remember` wrote one.
         self.children: dict[str, str] = {}
         #: Those whose results stay for it.
@@ -216,7 +217,7 @@ current = contextvars.ContextVar[Run | None]("coterie.tasks.current_job", defaul
 def current_run() -> Run | None:
     """Return the try that the calling code runs for, unless it has ended. A fork has none, as it counts calls by itself."""
     run = current.get()
-    return run if run is not None and id(run.job) in _runs and run.process == os.getpid() else None
+    return run if run is not None and id(run.job) in _runs and run.generation == forks_generation() else None
 
 
 @public("coterie.tasks")

@@ -10,8 +10,9 @@ from coterie._base import simulated
 from coterie._cluster.client.connections import origin_of
 from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.client.threads import owner
+from coterie._cluster.recipes.queues.items import Claim
 from coterie._cluster.recipes.queues.messages import Ahead, EndResult, JobDetails, TryEnd
-from coterie._cluster.recipes.queues.queues_sync import WorkItem, consumer_of
+from coterie._cluster.recipes.queues.queues_sync import consumer_of
 from coterie.tasks._store import JobStore
 from coterie.tasks._taking import Taker
 from coterie.tasks._tested_jobs import is_testing, tested_items
@@ -54,13 +55,13 @@ class TestedJobs(AllJobs):
 
     def exchange(
         self, ends: Sequence[TryEnd], most: int, _ahead: Ahead | None = None
-    ) -> tuple[Sequence[EndResult], list[WorkItem]]:
+    ) -> tuple[Sequence[EndResult], Sequence[Claim]]:
         # Two requests, because an end may add a job to choose from.
         if ends:
             return super().exchange(ends, 0)
-        item = self._take() if most else None
-        self._is_empty = item is None
-        return (), [] if item is None else [item]
+        claims = self._take() if most else ()
+        self._is_empty = not claims
+        return (), claims
 
     def may_have_jobs(self) -> bool:
         return not self._is_empty
@@ -68,7 +69,7 @@ class TestedJobs(AllJobs):
     def look_again(self) -> None:
         self._is_empty = False
 
-    def _take(self) -> WorkItem | None:
+    def _take(self) -> Sequence[Claim]:
         consumer = consumer_of(self.queue)
         self._add_new_jobs()
         end = _CHOICE_MIN
@@ -80,12 +81,12 @@ class TestedJobs(AllJobs):
                 self._known.discard(id)
             self._order[max(end - _CHOICE_MAX, 0) : end] = [job for job in choice if job[2] in self._known]
             if claims:
-                return WorkItem(consumer, claims[0])
+                return claims
             # A take may also have added the handlers of failures.
             if self._add_new_jobs() or absent:
                 continue
             if end >= len(self._order):
-                return None
+                return ()
             end += min(end, _CHOICE_MAX)
 
     def _add_new_jobs(self) -> bool:

@@ -117,19 +117,24 @@ class Drain:
         begun = settler.begun
         is_empty = threading.Event()
         settler.taker.look_again()
-        run_jobs(
-            LocalRunner(settler, lambda current: self._run_one(store, new_scope(), current)),
-            settler,
-            lambda: not (is_empty.is_set() or self._stopped.is_set() or self._is_endless()),
-            lambda _: is_empty.set(),
-        )
+        try:
+            run_jobs(
+                LocalRunner(settler, lambda *run: self._run_one(store, new_scope(), *run)),
+                settler,
+                lambda: not (is_empty.is_set() or self._stopped.is_set() or self._is_endless()),
+                lambda _: is_empty.set(),
+            )
+        finally:
+            settler.return_rest()  # Ctrl-C may come between any two steps
         return settler.begun != begun
 
     def _is_endless(self) -> bool:
         return self._tries_left < 0 and self._skips_delays
 
-    def _run_one(self, store: JobStore, scope: LocalScope, current: Try) -> Outcome:
-        outcome = scope.run_try(store, current, lambda: None)
+    def _run_one(
+        self, store: JobStore, scope: LocalScope, current: Try, on_start: Callable[[], None]
+    ) -> Outcome:
+        outcome = scope.run_try(store, current, on_start)
         job = current.attempt.job
         if (key := (job, current.attempt.number)) in self._begun and not outcome.forgets_children:
             self._repeats[job] += 1
@@ -192,7 +197,6 @@ class LocalScope(Scope):
         def report(call: JobCall, _: object) -> None:
             if not current.tries:  # only the first stage counts
                 current.note_start(call.task.name, call.tries)
-                current.store_start()
                 on_start()
 
         self._job = current.attempt.job

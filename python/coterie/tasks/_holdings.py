@@ -46,7 +46,7 @@ class Holdings:
         self.endings: list[Ending] = []
         #: How many tries the process has got, without those that have not started.
         self.count = 0
-        #: The highest number in any entry.
+        #: The number of the job in the latest entry.
         self.latest_entry = -1
         #: No started try has an earlier deadline.
         self.first_deadline = inf
@@ -72,8 +72,10 @@ class Holdings:
         """Apply the new entries of the journal."""
         held = self.held
         samples = self.pace.samples
-        for kind, number, claimed, written, content in self._journal.read():
-            self.latest_entry = max(self.latest_entry, number)
+        entries = self._journal.read()
+        if entries:
+            self.latest_entry = entries[-1][1]
+        for kind, number, claimed, written, content in entries:
             if kind == STAGE:
                 self._note_stage(held[number], written, content)
                 continue
@@ -91,9 +93,11 @@ class Holdings:
         task, tries, limit, holding.stage = decode_stage(content)
         if not holding.has_started:
             holding.has_started = True
-            holding.limit = limit or inf
-            holding.deadline = time + holding.limit
-            self.first_deadline = min(self.first_deadline, holding.deadline)
+            holding.deadline = inf
+            if limit is not None:
+                holding.limit = limit
+                holding.deadline = time + limit
+                self.first_deadline = min(self.first_deadline, holding.deadline)
             holding.current.note_start(task, tries)
 
     def count_unclaimed(self) -> int:

@@ -69,9 +69,11 @@ def run_jobs(
 
 
 class LocalRunner:
-    """Runs one try after another in the calling thread."""
+    """Runs one try after another in the calling thread. `run` gets a try, and a function to call when it has started."""
 
-    def __init__(self, settler: Settler, run: Callable[[Try], Outcome], max_jobs: int | None = None) -> None:
+    def __init__(
+        self, settler: Settler, run: Callable[[Try, Callable[[], None]], Outcome], max_jobs: int | None = None
+    ) -> None:
         self._settler = settler
         self._run = run
         self._jobs_left = max_jobs or inf
@@ -93,7 +95,7 @@ class LocalRunner:
         current = self._tries.pop()
         self._jobs_left -= 1
         try:
-            self._endings.append((current, self._run(current)))
+            self._endings.append((current, self._run(current, lambda: self._settler.store_starts([current]))))
         except BaseException as error:
             self._settler.abandon(current, error)
             raise

@@ -6,7 +6,7 @@ from coterie._cluster.recipes.queues.messages import Ahead
 from coterie._cluster.recipes.queues.new_items import BATCH_MAX
 
 #: A process takes as many jobs as it will start within this many seconds.
-_HORIZON = 0.005
+_HORIZON = 0.01
 #: The seconds after which the worker withdraws a job that was taken ahead. That leaves time for the write.
 WITHDRAWAL_DELAY = 0.03
 # No job that is longer is taken ahead, however many slots the process has.

@@ -17,7 +17,7 @@ from math import inf
 from typing import Any, NamedTuple
 
 from coterie._base.borrowed import stdlib
-from coterie._base.system import trees
+from coterie._base.system import templates, trees
 from coterie._coterie import Journal
 from coterie.exceptions import WorkerDiedError
 from coterie.tasks import _child
@@ -44,8 +44,6 @@ _CHECK_INTERVAL = 0.01
 _START_TIMEOUT = 0.045
 # The longest wait in seconds. It is only a bound for the system's call.
 _WAIT_MAX = 3600.0
-# The bytes that a pipe holds on every system, with a margin.
-_PIPE_BYTES = 4096
 # Held while a process starts, so that no forked process inherits the descriptors of one that is half started.
 _starting = threading.Lock()
 
@@ -66,7 +64,7 @@ class JobProcess:
     waits for the store. Other threads may call `stop_job`, `wake` and `kill`.
     """
 
-    def __init__(self, store: JobStore, plan: StartupPlan) -> None:
+    def __init__(self, store: JobStore, plan: StartupPlan, template: templates.Template) -> None:
         self._store = store
         self._plan = plan
         self.slots = plan.slots
@@ -85,8 +83,7 @@ class JobProcess:
         # False while a job is past its time limit, and once the process has ended or was asked to.
         self._accepts_jobs = True
         self._loss: Loss | None = None
-        # The rings of the bell that the latest request includes, and the slots for which it has taken jobs.
-        self._rings = 0
+        # The slots for which the latest request has taken jobs.
         self._free = 0
         # Ends the owner's wait for the queue.
         self._interrupt: Callable[[], object] | None = None
@@ -111,13 +108,15 @@ class JobProcess:
             self._connection, theirs = multiprocessing.Pipe()
             self._stacks, their_stacks = multiprocessing.Pipe()
             with theirs, their_stacks:
-                self._process = self._start([theirs.fileno(), their_stacks.fileno(), *self._journal.files()])
+                self._process = self._start(
+                    [theirs.fileno(), their_stacks.fileno(), *self._journal.files()], template
+                )
             on_error.pop_all()
         self._poll = trees.waiter_for(self._connection)
 
-    def _start(self, files: Sequence[int]) -> Any:
+    def _start(self, files: Sequence[int], template: templates.Template) -> Any:
         if self._plan.loader:
-            return self._tree.spawn(_arguments, files)
+            return self._tree.spawn(lambda numbers: _arguments(str(numbers)), files, template)
         return self._tree.fork(lambda numbers: _child.main(numbers, self._store), files)
 
     def prepare(self, stopping: threading.Event) -> str:
@@ -154,7 +153,7 @@ class JobProcess:
     def request(self) -> Request:
         """Return the ends of the tries so far, and what the process has room for."""
         holdings = self._holdings
-        self._rings = self._journal.rings()
+        self._journal.reset()
         with self._lock:
             holdings.read()
             holdings.withdraw_if_late()
@@ -188,23 +187,21 @@ class JobProcess:
             self._unread += len(message)
             self._last_batch = self._holdings.next_number
             self._holdings.add(tries, is_ahead=is_ahead)
-            if self._unread > _PIPE_BYTES:
+            if self._unread > trees.PIPE_BYTES:
                 self._sender.submit(self._send, message)
                 return
         self._send(message)
 
     def wait(self) -> None:
         """Wait until the process rings, or something else may have changed its request."""
-        self._journal.wait(self._rings, self._seconds_until_due())
+        self._journal.wait(self._seconds_until_due())
 
     def await_jobs(self, taker: Taker, stopping: threading.Event) -> None:
         """Do as `wait` does, but also wait for a job that can start."""
         self._interrupt = taker.interrupt
         self._journal.ask_for_message(True)
         try:
-            taker.await_jobs(
-                self._seconds_until_due(), lambda: self._journal.rings() != self._rings or stopping.is_set()
-            )
+            taker.await_jobs(self._seconds_until_due(), lambda: self._journal.has_rung() or stopping.is_set())
         finally:
             self._interrupt = None
             self._journal.ask_for_message(False)
@@ -272,7 +269,7 @@ class JobProcess:
                     break
                 with self._lock:
                     self._holdings.read()
-                if kind == "look" and self._journal.rings() != self._rings:
+                if kind == "look" and self._journal.has_rung():
                     self.wake()
                 if self._has_overdue_job or not self._seconds_until_check():
                     self._check_deadlines()
@@ -433,10 +430,16 @@ def _outcome_of_time_limit(holding: Holding, stack: Stack) -> Outcome:
     )
 
 
-def _arguments(numbers: Sequence[int]) -> list[str]:
-    """Return the arguments of an interpreter that runs `_child.main`, with this one's flags and path."""
+def new_template() -> templates.Template:
+    """Return the template of a worker's processes. It imports nothing of the user's."""
+    return templates.Template(lambda number: _arguments(f"serve({number})"))
+
+
+def _arguments(numbers: str) -> list[str]:
+    """Return the arguments of an interpreter that passes an expression to `_child.main`, with this one's flags and path."""
     path = [*map(os.fspath, sys.path)]
+    imports = f"from {_child.__name__} import main; from {templates.__name__} import serve"
     # These modules last as long as the process, so the garbage collector need not visit them, not even at exit.
-    load = f"gc.disable(); from {_child.__name__} import main; gc.freeze(); gc.enable()"
+    load = f"gc.disable(); {imports}; gc.freeze(); gc.enable()"
     code = f"import gc, sys; sys.path[:] = {path!a}; {load}; main({numbers})"
     return [*stdlib.interpreter_flags(), "-c", code]

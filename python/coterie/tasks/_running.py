@@ -21,6 +21,7 @@ from coterie._base.durations import in_seconds
 from coterie._base.types import float_or_nan
 from coterie._cluster.recipes.queues.new_items import REQUEST_MAX, checked_delay
 from coterie._cluster.recipes.queues.reasons import WORKER_LOST, described
+from coterie._coterie import forks_generation
 from coterie.exceptions import TaskError, WorkerDiedError
 from coterie.tasks._current import Run, RunningJob, current, current_job, lacks_room  # noqa: F401 - pickles of 0.10.0 name it here
 from coterie.tasks._exceptions import ExceptionRecord, record_exception
@@ -40,6 +41,7 @@ _MESSAGE_END = 1_500
 _CALLERS = "coterie", "asgiref", "concurrent", "contextlib", "importlib"
 _GENERATORS = GeneratorType, AsyncGeneratorType
 _SCALARS = type(None), int, float
+_NO_HOOKS: Any = contextlib.nullcontext()
 #: The steps in which the time limit of a coroutine is counted down, if other jobs share its event loop.
 SHARED_LIMIT_STEPS = 10
 
@@ -370,7 +372,6 @@ def _new_run(store: JobStore, attempt: Attempt, call: JobCall, *, is_drained: bo
 
 def run_call(store: JobStore, attempt: Attempt, call: JobCall, scope: Scope, report: Reporter) -> Outcome:
     """Call a task inside its hooks, from a thread that runs no event loop."""
-    process = os.getpid()
     stage: Stage = "not started"
     if hooks := (*store.job_hooks, *call.hooks):
         report(call, stage)
@@ -384,11 +385,11 @@ def run_call(store: JobStore, attempt: Attempt, call: JobCall, scope: Scope, rep
             try:
                 call.value = scope.call_task(call)
             except BaseException as error:
-                _exit_if_forked(process, error)
+                _exit_if_forked(run, error)
                 raise
-            _exit_if_forked(process, SystemExit())
+            _exit_if_forked(run)
             stage = "given up"  # a function that has returned is never called again
-            # Without hooks and a result to encode, the outcome follows at once, and saves the worker a message.
+            # Without hooks and a result to encode, the outcome follows at once.
             if hooks or not isinstance(call.value, _SCALARS):
                 report(call, stage)
     except BaseException as error:  # noqa: BLE001 - even `SystemExit` only fails the try
@@ -398,18 +399,39 @@ def run_call(store: JobStore, attempt: Attempt, call: JobCall, scope: Scope, rep
     return _outcome_of_result(run, call)
 
 
-async def run_call_in_loop(store: JobStore, attempt: Attempt, call: JobCall, limit: float | None) -> Outcome:
+def needs_only_loop(store: JobStore, call: JobCall) -> bool:
+    """Return whether the task and all its hooks are asynchronous. A plain hook might block the event loop."""
+    if not call.task.is_coroutine or not (store.job_hooks or call.hooks):
+        return call.task.is_coroutine
+    hooks = map(inspect.unwrap, (*store.job_hooks, *call.hooks))
+    return all(inspect.isasyncgenfunction(hook) or inspect.iscoroutinefunction(hook) for hook in hooks)
+
+
+async def run_call_in_loop(
+    store: JobStore, attempt: Attempt, call: JobCall, limit: float | None, report: Reporter
+) -> Outcome:
     """Do as `run_call` does, in an asyncio task of its own. The task and its hooks must be asynchronous."""
     stage: Stage = "not started"
+    if hooks := (*store.job_hooks, *call.hooks):
+        report(call, stage)
     current.set(run := _new_run(store, attempt, call, is_drained=False))
     try:
-        async with contextlib.AsyncExitStack() as stack:
-            for hook in (*store.job_hooks, *call.hooks):
+        async with contextlib.AsyncExitStack() if hooks else _NO_HOOKS as stack:
+            for hook in hooks:
                 await _enter_in_loop(stack, hook)
-            stage = "failed"
-            coroutine: Any = call.task.function(*call.args, **call.kwargs)
-            call.value = await within_limit(limit, coroutine, steps=SHARED_LIMIT_STEPS)
+            report(call, stage := "failed")
+            try:
+                coroutine: Any = call.task.function(*call.args, **call.kwargs)
+                call.value = await (
+                    coroutine if limit is None else within_limit(limit, coroutine, steps=SHARED_LIMIT_STEPS)
+                )
+            except BaseException as error:
+                _exit_if_forked(run, error)
+                raise
+            _exit_if_forked(run)
             stage = "given up"
+            if hooks or not isinstance(call.value, _SCALARS):
+                report(call, stage)
     except BaseException as error:  # noqa: BLE001 - even `SystemExit` only fails the try
         return _outcome_of_error(run, stage, error)
     finally:
@@ -498,10 +520,11 @@ def postponement(error: BaseException) -> float | None:
     return error.delay if isinstance(error, Postpone) else None
 
 
-def _exit_if_forked(process: int, error: BaseException) -> None:
+def _exit_if_forked(run: Run, error: BaseException | None = None) -> None:
     """End a child that a task has forked, before it runs the hooks of its parent."""
-    if os.getpid() == process:
+    if forks_generation() == run.generation:
         return
+    error = error or SystemExit()
     status = (error.code or 0) if isinstance(error, SystemExit) else 1
     if not isinstance(error, SystemExit):
         traceback.print_exception(error)

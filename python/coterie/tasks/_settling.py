@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import bisect
 import contextlib
+import itertools
 import json
 import logging
 import os
@@ -10,24 +12,28 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from coterie._cluster.client.cores import OUTAGES
-from coterie._cluster.recipes.queues.items import claim_of, mark_ended, return_later
+from coterie._cluster.client.threads import is_shutdown
+from coterie._cluster.recipes.queues.items import Claim
 from coterie._cluster.recipes.queues.messages import (
     Ahead,
     Done,
     EndResult,
     Failed,
     Interrupted,
+    NotStarted,
     QueueReply,
     ReadStopping,
     RecordTries,
     TakenJob,
     TryEnd,
+    TryOutcome,
 )
 from coterie._cluster.recipes.queues.new_items import BATCH_MAX, REQUEST_MAX
-from coterie._cluster.recipes.queues.queues_sync import WorkItem, consumer_of
+from coterie._cluster.recipes.queues.queues_sync import consumer_of
+from coterie._cluster.recipes.queues.reasons import described
 from coterie.exceptions import CoterieError, RequestError
 from coterie.tasks._events import Listener, TryEvent, error_of, log_end, report_to_sentry
 from coterie.tasks._obstacles import Obstacles
@@ -56,7 +62,6 @@ _WARNINGS = {
     "lost": "%s was deleted, or went to another worker because this one was disconnected for too long",
 }
 
-_T = TypeVar("_T")
 #: A try, and how it has ended.
 Ending = tuple[Try, Outcome]
 
@@ -79,12 +84,15 @@ class Settler:
         self._consumer = consumer_of(taker.queue)
         self._consumer.on_obstacles = self._obstacles.log_obstacles
         self._consumer.on_reply = self._note_reply
-        self.listeners: list[Listener] = [report_to_sentry, log_end]
-        #: The tries that have begun and not ended, by job. The lock also guards their lists of items.
+        #: Called with the end of each try, after it is logged.
+        self.listeners: list[Listener] = []
+        #: The tries that have begun and not ended, by job. The lock also guards their lists of claims.
         self.running: dict[str, Try] = {}
         #: How many jobs it has taken.
         self.begun = 0
         self._lock = threading.Lock()
+        # The claims that are ended in the background.
+        self._abandoned: set[tuple[str, int]] = set()
 
     def settle(
         self,
@@ -94,27 +102,21 @@ class Settler:
         still_running: Sequence[Try] = (),
     ) -> list[Try]:
         """Emit the events of tries and store their ends. With the last of those, take jobs, and return their tries."""
-        items: list[WorkItem] = []
+        claims: list[Claim] = []
         try:
             self.store_starts(still_running)
-            ends = [(current, self._announce(current, outcome)) for current, outcome in endings]
-            batches = [*_split_into_batches(ends, lambda each: _size_of(each[1]))]
-            for batch in batches:
-                self._store.make_room(sum([_size_of(end) for _, end in batch]))
-                rest = batch
-                while rest:
-                    wanted = (slots, ahead) if batch is batches[-1] and not items else (0, None)
-                    rest = self._store_ends(rest, *wanted, items)
-            if slots and not ends:
-                items += self.taker.exchange((), slots)[1]
+            if endings:
+                self._end_all(endings, slots, ahead, claims)
+            elif slots:
+                claims += self.taker.exchange((), slots)[1]
         except BaseException as error:
             for current, _ in endings:
                 self.abandon(current, error)
-            for item in items:
-                return_later(item)
+            for claim in claims:
+                self._end_later(claim, NotStarted())
             raise
         # Only now, because one of these may be the next try of a job that has just ended.
-        return self._begin_all(items)
+        return self.begin(claims) if claims else []
 
     def needs_turn(self, task: str) -> bool:
         """Return whether the jobs of a task have a rate limit."""
@@ -122,44 +124,38 @@ class Settler:
 
     # Beginning
 
-    def _begin_all(self, items: list[WorkItem]) -> list[Try]:
-        tries: list[Try] = []
+    def begin(self, claims: Sequence[Claim]) -> list[Try]:
+        """Return the tries of some jobs, except those that are running here already, or cannot start now."""
+        now = time.time()
+        tries = []
+        with self._lock:
+            self.begun += len(claims)
+            for claim in claims:
+                job = claim.job
+                if job.id in self.running:
+                    self.running[job.id].claims.append(claim)
+                    continue
+                attempt = Attempt(job.id, job.number, job.call, job.task, job.depth, self._worker, now, [])
+                tries.append(current := Try(claim, attempt))
+                self.running[job.id] = current
         try:
-            for item in items:
-                if (current := self.begin(item)) is not None:
-                    tries.append(current)  # noqa: PERF401 - an error needs the earlier ones
+            return [current for current in tries if self._prepare(current, current.claims[0].job)]
         except BaseException:
             for current in tries:
-                self._return_items(current)
-            for item in items:
-                return_later(item)
+                self._leave(current, lambda _: NotStarted())
             raise
-        return tries
 
-    def begin(self, item: WorkItem) -> Try | None:
-        """Return the try for an item. Return None if its job is running here already, or cannot start now."""
-        job = claim_of(item).job
-        attempt = Attempt(job.id, job.number, job.call, job.task, job.depth, self._worker, time.time(), [])
-        current = Try(self, item, attempt)
-        current.follows_loss = job.follows_loss
-        with self._lock:
-            self.begun += 1
-            if (earlier := self.running.setdefault(job.id, current)) is not current:
-                earlier.items.append(item)
-                return None
-        is_ready = False
+    def _prepare(self, current: Try, job: TakenJob) -> bool:
+        """Return whether a try can start, and otherwise give its job back."""
+        if job.follows_loss:
+            self._emit(job.id, job.task, job.number - 1, LOST_WORKER, None)
         try:
-            is_ready = self._read_inputs(current, job)
+            if self._read_inputs(current, job):
+                return True
         except OUTAGES as error:
             _log.warning("%s starts when the cluster is back: %s", job.id, error)
-        finally:
-            if not is_ready:
-                self._return_items(current)
-        return current if is_ready else None
-
-    def _return_items(self, current: Try) -> None:
-        while (item := self._next_item(current)) is not None:
-            return_later(item)
+        self._leave(current, lambda _: NotStarted())
+        return False
 
     def _read_inputs(self, current: Try, job: TakenJob) -> bool:
         """Add to an attempt what has not come with its job. Return False if an argument was retried just now."""
@@ -187,12 +183,14 @@ class Settler:
 
     def store_starts(self, tries: Sequence[Try]) -> None:
         """Add running tries to the histories of their jobs, if the store keeps them."""
-        histories = [(each.attempt.job, each.history()) for each in tries if self._store.keeps_history]
-        for batch in _split_into_batches(histories, lambda history: len(history[1])):
+        if not (tries and self._store.keeps_history):
+            return
+        histories = [(current.attempt.job, current.history()) for current in tries]
+        for batch in _split_into_batches([len(history) for _, history in histories]):
             try:
-                self._store.change(RecordTries(batch))
+                self._store.change(RecordTries(histories[batch]))
             except (RequestError, *OUTAGES) as error:
-                _log.warning("the history of %s is not stored: %s", batch[0][0], error)
+                _log.warning("the history of %s is not stored: %s", histories[batch.start][0], error)
 
     def find_stopped(self) -> list[str]:
         """Return the running jobs that have been canceled."""
@@ -209,10 +207,12 @@ class Settler:
 
     # Events
 
-    def emit(self, job: str, task: str, number: int, outcome: Outcome, seconds: float | None) -> TryEvent:
+    def _emit(self, job: str, task: str, number: int, outcome: Outcome, seconds: float | None) -> TryEvent:
         """Tell the listeners of the end of a try."""
-        event = TryEvent(self._store.public_id(job), task, number, outcome, seconds, error_of(outcome))
-        for listener in self.listeners:
+        event = TryEvent(
+            self._store.public_id(job), task or "job", number, outcome, seconds, error_of(outcome)
+        )
+        for listener in (report_to_sentry, log_end, *self.listeners):
             listener(event)
         return event
 
@@ -223,32 +223,64 @@ class Settler:
                 self._store.make_room(0)
         for notice in reply.notices:
             if notice.kind == "lost" and notice.job not in self.running:
-                self.emit(notice.job, notice.task or "job", notice.tries, LOST_WORKER, None)
-
-    def _announce(self, current: Try, outcome: Outcome) -> TryEnd:
-        """Emit the event of a try, and return the message that ends it."""
-        if current.is_stopped:
-            outcome = Outcome("canceled", returned=outcome.returned)
-        self._emit_end(current, outcome)
-        return self._end_of(current, outcome)
+                self._emit(notice.job, notice.task, notice.tries, LOST_WORKER, None)
 
     def _emit_end(self, current: Try, outcome: Outcome) -> None:
         if outcome.kind in ("unknown", "not started") or (outcome.kind == "postponed" and not current.tries):
             return
         attempt = current.attempt
-        now = time.time()
-        current.record |= {"finished": now, "error": outcome.error, "trace": outcome.trace}
-        task = current.task or attempt.task or "job"
-        if outcome == LOST_WORKER:  # the try that has ended is the previous one
-            event = self.emit(attempt.job, task, attempt.number - 1, outcome, None)
+        current.record |= {"finished": time.time(), "error": outcome.error, "trace": outcome.trace}
+        task = current.task or attempt.task
+        if outcome != LOST_WORKER:
+            error = self._emit(attempt.job, task, attempt.number, outcome, current.duration()).error
+        elif current.claims[
+            0
+        ].job.follows_loss:  # the try that has ended is the previous one, which is logged already
+            error = error_of(outcome)
         else:
-            seconds = now - attempt.started if current.seconds is None else current.seconds
-            event = self.emit(attempt.job, task, attempt.number, outcome, seconds)
-        if outcome.is_interrupted and event.error is not None and current.is_final(outcome):
+            error = self._emit(attempt.job, task, attempt.number - 1, outcome, None).error
+        if outcome.is_interrupted and error is not None and current.is_final(outcome):
             tries = [*attempt.history, current.record] if current.tries else attempt.history
-            self._store.report_failure(attempt, tries, event.error)
+            self._store.report_failure(attempt, tries, error)
 
     # Ending
+
+    def _end_all(
+        self, endings: Sequence[Ending], slots: int, ahead: Ahead | None, claims: list[Claim]
+    ) -> None:
+        """Store some ends with few requests. Add the jobs that the last one takes to `claims`."""
+        tries = [current for current, _ in endings]
+        ends = self._announce(endings)
+        sizes = [*map(_size_of, ends)]
+        for batch in _split_into_batches(sizes):
+            self._store.make_room(sum(sizes[batch]))
+            rest = [*zip(tries[batch], ends[batch], strict=True)]
+            while rest:
+                wanted = (slots, ahead) if batch.stop == len(ends) and not claims else (0, None)
+                rest = self._store_ends(rest, *wanted, claims)
+
+    def _announce(self, endings: Sequence[Ending]) -> list[TryEnd]:
+        """Emit the events of some tries, and return the messages that end them."""
+        # Most tries only have a result to store.
+        plain_max = 0 if self._store.keeps_history else self._store.space.result_max
+        has_audience = self.listeners or _log.isEnabledFor(logging.INFO)
+        ends = []
+        for current, reported in endings:
+            outcome = Outcome("canceled", returned=reported.returned) if current.is_stopped else reported
+            if not 0 < len(outcome.result) <= plain_max:
+                self._emit_end(current, outcome)
+                ends.append(self._end_of(current, outcome))
+                continue
+            job, revision = current.claims[0]
+            if has_audience:
+                self._emit(job.id, current.task, job.number, outcome, current.duration())
+            done = Done(outcome.result)
+            ends.append(
+                TryEnd(job.id, revision, job.number, current.tries, done, None, current.attempt.started)
+            )
+        if any(outcome.kind == "done" for _, outcome in endings):
+            self._obstacles.note_progress()
+        return ends
 
     def _end_of(self, current: Try, outcome: Outcome) -> TryEnd:
         store, attempt = self._store, current.attempt
@@ -263,9 +295,9 @@ class Settler:
         number = attempt.number - (isinstance(stored, Failed) and not current.tries)
         end = TryEnd(
             attempt.job,
-            claim_of(current.items[0]).revision,
+            current.claims[0].revision,
             number,
-            min(current.tries, 1 << 63),
+            current.tries,
             stored,
             store.has_handler(attempt.task),
             attempt.started,
@@ -276,9 +308,7 @@ class Settler:
     def _delay_after(self, current: Try, outcome: Outcome) -> float:
         if outcome.kind in ("unknown", "not started"):
             return self._obstacles.delay_for(outcome, self._store.public_id(current.attempt.job))
-        if outcome.kind == "done":
-            self._obstacles.note_progress()
-        elif outcome.lacks_room:
+        if outcome.lacks_room:
             return self._obstacles.delay_for_room()
         if outcome.kind != "failed" or self._skips_delays:
             return outcome.delay
@@ -286,9 +316,9 @@ class Settler:
         return self._consumer.retries.delay_after(current.attempt.number) if delay is None else delay
 
     def _store_ends(
-        self, ends: list[tuple[Try, TryEnd]], slots: int, ahead: Ahead | None, items: list[WorkItem]
+        self, ends: list[tuple[Try, TryEnd]], slots: int, ahead: Ahead | None, claims: list[Claim]
     ) -> list[tuple[Try, TryEnd]]:
-        """Send some ends, and again after an outage. Add the jobs taken to `items`. Return the ends that are left."""
+        """Send some ends, and again after an outage. Add the jobs taken to `claims`. Return the ends that are left."""
         is_repeated = False
         while True:
             try:
@@ -300,78 +330,87 @@ class Settler:
                     )
                 is_repeated = True
                 if self._aborted.wait(INTERVAL):
-                    self._leave_to_background(ends)
+                    for current, end in ends:
+                        self._leave(current, lambda _: end.outcome)  # noqa: B023 - it is called at once
                     return []
                 slots, ahead = 0, None  # the process may have changed meanwhile
             else:
-                items += taken
-                answered = zip(ends, results, strict=False)
-                others = [self._after(*each, result, is_repeated=is_repeated) for each, result in answered]
-                return [*filter(None, others), *ends[len(results) :]]
+                claims += taken
+                return [*self._note_results(ends, results, is_repeated=is_repeated), *ends[len(results) :]]
 
-    def _after(
-        self, current: Try, end: TryEnd, result: EndResult, *, is_repeated: bool
-    ) -> tuple[Try, TryEnd] | None:
-        """Deal with the result of an end. If the job was offered again meanwhile, return the end of that item."""
+    def _note_results(
+        self, ends: list[tuple[Try, TryEnd]], results: Sequence[EndResult], *, is_repeated: bool
+    ) -> list[tuple[Try, TryEnd]]:
+        """Deal with the results of the first ends. If jobs were offered again meanwhile, return the ends of those claims."""
+        further = []
+        warnings = []
         with self._lock:
-            mark_ended(current.items.pop(0))
-            later = claim_of(current.items[0]) if current.items else None
-            if later is None:
+            for (current, end), result in zip(ends, results, strict=False):
+                del current.claims[0]
+                if current.claims:
+                    further.append((current, _end_of_later_claim(current.claims[0], end, result)))
+                    continue
                 del self.running[end.job]
-        if later is not None:
-            if result == "lost" or (result == "stored" and isinstance(end.outcome, Done)):
-                return current, end._replace(revision=later.revision)
-            return current, later.end(Interrupted(), end.tries)
-        # An end that got no answer may have been stored.
-        if result in _WARNINGS and not (
-            result == "lost" and (is_repeated or isinstance(end.outcome, Interrupted))
-        ):
-            _log.warning(_WARNINGS[result], self._store.public_id(end.job))
-        return None
+                if result in _WARNINGS:
+                    warnings.append((end, result))
+        for end, result in warnings:
+            # An end that got no answer may have been stored.
+            if result != "lost" or not (is_repeated or isinstance(end.outcome, (Interrupted, NotStarted))):
+                _log.warning(_WARNINGS[result], self._store.public_id(end.job))
+        return further
 
-    def _leave_to_background(self, ends: list[tuple[Try, TryEnd]]) -> None:
-        for current, end in ends:
-            while (item := self._next_item(current)) is not None:
-                if self._consumer.finish_later(claim_of(item), end.outcome):
-                    mark_ended(item)
-
-    def _next_item(self, current: Try) -> WorkItem | None:
-        """Remove the next item from a try. After the last one, the job is no longer running."""
-        with self._lock:
-            if current.items:
-                return current.items.pop(0)
-            if self.running.get(current.attempt.job) is current:
-                del self.running[current.attempt.job]
-            return None
+    # Giving up
 
     def abandon(self, current: Try, error: BaseException) -> None:
-        """End the items of a try as their ``with`` statements would after an exception."""
-        while (item := self._next_item(current)) is not None:
-            item.__exit__(type(error), error, error.__traceback__)
+        """End a try in the background, as the ``with`` statement of its item would after an exception."""
+        retries = self._consumer.retries
+        self._leave(
+            current,
+            lambda claim: Interrupted() if is_shutdown(error) else retries.failure(claim, described(error)),
+        )
+
+    def return_rest(self) -> None:
+        """Give back all jobs that are taken and not ended. No other thread may be using this object."""
+        for key, claim in [*self._consumer.in_progress.items.items()]:
+            if key not in self._abandoned:
+                self._end_later(claim, NotStarted())
+
+    def _leave(self, current: Try, outcome_of: Callable[[Claim], TryOutcome]) -> None:
+        """End the claims of a try in the background."""
+        with self._lock:
+            claims, current.claims = current.claims, []
+            if claims:
+                del self.running[current.attempt.job]
+        for claim in claims:
+            self._end_later(claim, outcome_of(claim))
+
+    def _end_later(self, claim: Claim, outcome: TryOutcome) -> None:
+        with self._lock:
+            self._abandoned = {key for key in self._abandoned if key in self._consumer.in_progress.items}
+            self._abandoned.add(claim.key)
+        self._consumer.finish_later(claim, outcome)
+
+
+def _end_of_later_claim(claim: Claim, earlier: TryEnd, result: EndResult) -> TryEnd:
+    if result == "lost" or (result == "stored" and isinstance(earlier.outcome, Done)):
+        return earlier._replace(revision=claim.revision)
+    return claim.end(Interrupted(), earlier.tries)
 
 
 def _size_of(end: TryEnd) -> int:
     outcome = end.outcome
-    size = (
-        len(outcome.result)
-        if isinstance(outcome, Done)
-        else len(outcome.last_try) + 4 * len(outcome.reason)
-        if isinstance(outcome, Failed)
-        else 0
-    )
-    return size + len(end.history) + _END_OVERHEAD
+    size = len(end.history) + _END_OVERHEAD
+    if isinstance(outcome, Done):
+        return size + len(outcome.result)
+    return size + len(outcome.last_try) + 4 * len(outcome.reason) if isinstance(outcome, Failed) else size
 
 
-def _split_into_batches(parts: Sequence[_T], size_of: Callable[[_T], int]) -> Iterator[list[_T]]:
-    batch: list[_T] = []
-    size = 0
-    for part in parts:
-        own_size = size_of(part)
-        if batch and (len(batch) == BATCH_MAX or size + own_size > _BATCH_BYTES_MAX):
-            yield batch
-            batch = []
-            size = 0
-        batch.append(part)
-        size += own_size
-    if batch:
-        yield batch
+def _split_into_batches(sizes: Sequence[int]) -> Iterator[slice]:
+    """Return the parts of a list that each fit into a request, given the sizes of its elements."""
+    totals = [0, *itertools.accumulate(sizes)]
+    start = 0
+    while start < len(sizes):
+        fitting = bisect.bisect_right(totals, totals[start] + _BATCH_BYTES_MAX) - 1
+        stop = min(max(fitting, start + 1), start + BATCH_MAX)
+        yield slice(start, stop)
+        start = stop

@@ -24,6 +24,7 @@ from coterie.tasks._running import (
     SHARED_LIMIT_STEPS,
     Outcome,
     Scope,
+    needs_only_loop,
     prepare_call,
     run_call,
     run_call_in_loop,
@@ -116,9 +117,9 @@ class SharedChild:
                 self._free -= 1
                 self._worker.note_stage(job, call, "failed")
                 self._stacks.places[job.attempt.job] = _NOWHERE
-                if inspect.iscoroutinefunction(call.task.function):
+                if call.task.is_coroutine:
                     call.hooks += framework.concurrent_coroutine_hooks()
-                if _needs_no_thread(self._store, call):
+                if needs_only_loop(self._store, call):
                     coroutines.append((self._run_in_loop(job, call), self._context.copy()))
                 else:
                     self._threads.start(
@@ -137,7 +138,7 @@ class SharedChild:
 
     async def _run_in_loop(self, job: ClaimedJob, call: JobCall) -> None:
         attempt = job.attempt
-        coroutine = run_call_in_loop(self._store, attempt, call, self._worker.limit_of(call))
+        coroutine = run_call_in_loop(self._store, attempt, call, self._worker.limit_of(call), _ignore_stage)
         self._stacks.places[attempt.job] = Place(self._loop_thread, lambda: coroutine)
         self._awaiting[attempt.job] = asyncio.current_task()
         deadline = self._deadline_of(call)
@@ -150,7 +151,7 @@ class SharedChild:
         self._stacks.places[attempt.job] = Place(threading.get_ident(), lambda: scope.awaited)
         framework.before_job()
         deadline = self._deadline_of(call)
-        outcome = run_call(self._store, attempt, call, scope, lambda *_: None)
+        outcome = run_call(self._store, attempt, call, scope, _ignore_stage)
         framework.after_job()
         self._threads.note_idle()  # before the next job needs a thread
         self._end(job, outcome, deadline)
@@ -268,11 +269,8 @@ class _ThreadScope(Scope):
             self._note_task(None)
 
 
-def _needs_no_thread(store: JobStore, call: JobCall) -> bool:
-    """Return whether the task and all its hooks are asynchronous. A plain hook might block the event loop."""
-    hooks = map(inspect.unwrap, (*store.job_hooks, *call.hooks))
-    are_asynchronous = all(inspect.isasyncgenfunction(it) or inspect.iscoroutinefunction(it) for it in hooks)
-    return are_asynchronous and inspect.iscoroutinefunction(call.task.function)
+def _ignore_stage(_call: JobCall, _stage: object) -> None:
+    """Do nothing: if this process dies, its jobs start again whatever their stages."""
 
 
 def _exit_on_error(function: Callable[..., None], *args: object) -> None:

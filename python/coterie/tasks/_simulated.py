@@ -7,7 +7,7 @@ import contextlib
 import contextvars
 import functools
 import threading
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from math import inf
 from typing import Any, cast
 
@@ -50,7 +50,7 @@ class SimulatedJobProcess:
             return outcome_of("not started", error).trace
         return ""
 
-    def run(self, current: Try) -> Outcome:
+    def run(self, current: Try, on_start: Callable[[], None]) -> Outcome:
         """Run a try."""
         scope = self._new_scope()
         scope.time_limit = self._time_limit
@@ -59,6 +59,7 @@ class SimulatedJobProcess:
         attempt = current.attempt
 
         def note_start() -> None:
+            on_start()
             process.note(
                 f"starts try {attempt.number} of {to_json(plain_call(attempt.value)).decode()[:100]}"
             )

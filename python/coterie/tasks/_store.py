@@ -131,6 +131,11 @@ class TaskSpec:
         self.every = every
         self._signature = inspect.signature(function, follow_wrapped=False)
 
+    @functools.cached_property
+    def is_coroutine(self) -> bool:
+        """Whether the function is a coroutine function."""
+        return inspect.iscoroutinefunction(self.function)
+
     def encoded(
         self,
         args: Sequence[object],

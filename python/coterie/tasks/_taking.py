@@ -7,10 +7,12 @@ import time
 from collections.abc import Callable, Sequence
 from math import inf
 
+from coterie._cluster.client.cores import OUTAGES
 from coterie._cluster.recipes.queues.consumers_sync import Taken
+from coterie._cluster.recipes.queues.items import Claim
 from coterie._cluster.recipes.queues.messages import Ahead, EndResult, TryEnd
 from coterie._cluster.recipes.queues.new_items import BATCH_MAX
-from coterie._cluster.recipes.queues.queues_sync import WorkItem, WorkQueue, consumer_of
+from coterie._cluster.recipes.queues.queues_sync import WorkQueue, consumer_of
 from coterie._cluster.recipes.queues.watches_sync import Lull
 
 
@@ -27,10 +29,13 @@ class Taker:
         self._revision = 0
         # The number of requests for jobs that have no answer yet.
         self._open = 0
+        # The number of threads that watch the queue, and whether another one waits at a member.
+        self._watching = 0
+        self._is_waiting = False
 
     def exchange(
         self, ends: Sequence[TryEnd], most: int, ahead: Ahead | None = None
-    ) -> tuple[Sequence[EndResult], list[WorkItem]]:
+    ) -> tuple[Sequence[EndResult], Sequence[Claim]]:
         """End the first of some tries, and take up to `most` jobs. Return what has become of each end, and the jobs."""
         consumer = self._consumer
         if not (most or ahead):
@@ -45,15 +50,38 @@ class Taker:
             else:
                 taken = consumer.take(min(most, BATCH_MAX), self)
         finally:
-            self._note_answer(taken.lull)
-        return results, [WorkItem(consumer, claim) for claim in taken.claims]
+            with self._lock:
+                self._open -= 1
+                self._note_lull(taken.lull)
+        return results, taken.claims
 
-    def _note_answer(self, lull: Lull | None) -> None:
+    def take_next(self) -> Sequence[Claim] | None:
+        """Wait at a member for a short time, and take the next job with the write that enqueues it.
+
+        Return None at once unless this is the only such thread, and another one watches for jobs that come in other ways.
+        """
+        consumer = self._consumer
+        is_durable = consumer.machine.is_on_members and not consumer.context.capabilities.is_in_memory
         with self._lock:
-            self._open -= 1
-            if lull is None or lull.revision >= self._revision:
-                self._lull = lull
-                self._revision = self._revision if lull is None else lull.revision
+            if self._is_waiting or not (self._watching and is_durable and consumer.lease.valid_id()):
+                return None
+            self._is_waiting = True
+        try:
+            taken = consumer.take_next(self)
+        except OUTAGES:  # the next request for a job reports it
+            return None
+        finally:
+            self._is_waiting = False
+        if taken is None:
+            return ()
+        with self._lock:
+            self._note_lull(taken.lull)
+        return taken.claims
+
+    def _note_lull(self, lull: Lull | None) -> None:
+        if lull is None or lull.revision >= self._revision:
+            self._lull = lull
+            self._revision = self._revision if lull is None else lull.revision
 
     def may_have_jobs(self) -> bool:
         """Return whether a request is worthwhile. After a lull, the answer to an open one will tell."""
@@ -63,20 +91,29 @@ class Taker:
 
     def await_jobs(self, seconds: float, is_over: Callable[[], bool]) -> None:
         """Wait for some time at most, until a request may be worthwhile or `interrupt` is called."""
-        if (lull := self._lull) is not None:
+        if (lull := self._lull) is None:
+            return
+        with self._lock:
+            self._watching += 1
+        try:
             self._consumer.watch.await_item(
                 lull._replace(due=inf) if self._open else lull,
                 seconds,
                 lambda: self._lull is not lull or self.may_have_jobs() or is_over(),
             )
+        finally:
+            with self._lock:
+                self._watching -= 1
 
-    def pass_on(self) -> None:
-        """After a request, wake a waiting thread if it has jobs to take, or something else to wait for."""
+    def pass_on(self, *, is_needed: bool = False) -> None:
+        """After a request, wake a waiting thread if it `is_needed`, has jobs to take, or something else to wait for."""
         watch = self._consumer.watch
         lull = self._lull
         if lull is None:
             watch.wake_next(2)  # so that many idle processes get busy within few writes
-        elif lull.due < inf or lull.awaits_end or lull.awaits_resume or not watch.is_current(lull):
+        elif (
+            is_needed or lull.due < inf or lull.awaits_end or lull.awaits_resume or not watch.is_current(lull)
+        ):
             watch.wake_next()
 
     def look_again(self) -> None:

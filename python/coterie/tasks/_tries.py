@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import time
 from typing import TYPE_CHECKING, Any
 
@@ -17,12 +18,11 @@ from coterie._cluster.recipes.queues.messages import (
 )
 from coterie._cluster.recipes.queues.new_items import REQUEST_MAX, due_after
 from coterie._cluster.recipes.queues.reasons import storable
-from coterie.tasks._running import LOST_WORKER, Outcome
+from coterie.tasks._running import Outcome
 from coterie.tasks._values import to_json
 
 if TYPE_CHECKING:
-    from coterie._cluster.recipes.queues.queues_sync import WorkItem
-    from coterie.tasks._settling import Settler
+    from coterie._cluster.recipes.queues.items import Claim
     from coterie.tasks._store import Attempt
 
 # The bytes that a request leaves for the outcome of a try and for its history.
@@ -32,39 +32,37 @@ _END_MAX = REQUEST_MAX - 2048
 class Try:
     """A try that this worker has begun, and has not yet ended."""
 
-    def __init__(self, settler: Settler, item: WorkItem, attempt: Attempt) -> None:
-        self._settler = settler
+    #: The name of the task and its number of tries, once the job's process has found the task.
+    task = ""
+    tries = 0
+    #: Whether the job was canceled while it ran.
+    is_stopped = False
+    #: How long it has taken, if its process has measured that.
+    seconds: float | None = None
+
+    def __init__(self, claim: Claim, attempt: Attempt) -> None:
         self.attempt = attempt
-        #: The job's item. More follow if the worker loses its lease, and is offered the job again.
-        self.items = [item]
-        #: The name of the task and its number of tries, once the job's process has found the task.
-        self.task = ""
-        self.tries = 0
-        #: Whether the previous try has ended with the loss of its worker.
-        self.follows_loss = False
-        #: Whether the job was canceled while it ran.
-        self.is_stopped = False
-        #: How long it has taken, if its process has measured that.
-        self.seconds: float | None = None
-        #: The entry of this try in the job's history.
-        self.record: dict[str, Any] = {"worker": attempt.worker, "started": attempt.started}
+        #: How the job was taken. More follow if the worker loses its lease, and is offered the job again.
+        self.claims = [claim]
+
+    @functools.cached_property
+    def record(self) -> dict[str, Any]:
+        """The entry of this try in the job's history."""
+        return {"worker": self.attempt.worker, "started": self.attempt.started}
 
     def note_start(self, task: str, tries: int) -> None:
         """Note that the job's process has found the task."""
         self.task = task
-        self.tries = tries
-        if self.follows_loss:
-            self.follows_loss = False
-            self._settler.emit(self.attempt.job, task, self.attempt.number - 1, LOST_WORKER, None)
+        self.tries = min(tries, 1 << 63)
+
+    def duration(self) -> float:
+        """Return the seconds from its start to its end."""
+        return time.time() - self.attempt.started if self.seconds is None else self.seconds
 
     def restart(self) -> None:
         """Note that this try begins again, because its process has died."""
         self.attempt = self.attempt._replace(started=time.time())
         self.record["started"] = self.attempt.started
-
-    def store_start(self) -> None:
-        """Add this try to the job's history."""
-        self._settler.store_starts([self])
 
     def is_final(self, outcome: Outcome) -> bool:
         """Return whether the job fails for good with an outcome."""

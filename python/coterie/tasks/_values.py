@@ -12,7 +12,6 @@ A job or a result with tags begins with a mark, so that all others are read as p
 from __future__ import annotations
 
 import base64
-import contextlib
 import functools
 import json
 from collections.abc import Callable, Sequence
@@ -134,10 +133,12 @@ def to_json(value: object) -> bytes:
 
 def _from_json(value: bytes, decoder: json.JSONDecoder) -> object:
     """Do as `json.loads` does. For what this module writes, skip its search for the encoding and for white space."""
-    with contextlib.suppress(ValueError):
+    try:
         result, end = decoder.raw_decode(text := value.decode())
         if end == len(text):
             return result
+    except ValueError:
+        pass
     return json.loads(value, object_hook=decoder.object_hook)
 
 

@@ -9,7 +9,7 @@ import logging
 import threading
 import time
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from math import inf
 from queue import Empty, SimpleQueue
@@ -27,7 +27,7 @@ from coterie.tasks._counts import log_jobs_left
 from coterie.tasks._isolation import Isolation, Suspects
 from coterie.tasks._job_loop import JobRunner, LocalRunner, Request, run_jobs
 from coterie.tasks._plans import StartupPlan
-from coterie.tasks._processes import JobProcess
+from coterie.tasks._processes import JobProcess, new_template
 from coterie.tasks._protocol import LOOK_INTERVAL
 from coterie.tasks._schedules import Scheduler
 from coterie.tasks._settling import INTERVAL, Settler
@@ -125,10 +125,12 @@ class Worker:
         self,
         plans: dict[JobStore, StartupPlan],
         options: Options,
-        new_process: Callable[[JobStore, StartupPlan], _Process] = JobProcess,
+        *,
+        is_simulated: bool = False,
     ) -> None:
         self._options = options
-        self._new_process = new_process
+        self._is_simulated = is_simulated
+        self._template = new_template()
         self._slots = options.slots()
         self._stopping = threading.Event()
         self._aborted = threading.Event()
@@ -150,7 +152,7 @@ class Worker:
 
     def run(self) -> None:
         """Run jobs until Ctrl-C, or in a burst until none can start."""
-        with self._serving_metrics():
+        with self._serving_metrics(), contextlib.closing(self._template):
             self._run_threads()
 
     @contextlib.contextmanager
@@ -236,7 +238,7 @@ class Worker:
 
     def _watch_jobs(self, seconds: float) -> None:
         """Sleep for at most `seconds`, and then stop the running jobs that have been canceled."""
-        if self._new_process is not JobProcess:  # nothing can stop a simulated job
+        if self._is_simulated:  # nothing can stop a simulated job
             self._sleep(seconds)
             return
         self._sleep(min(seconds, LOOK_INTERVAL))
@@ -323,7 +325,11 @@ class Worker:
         with self._lock:
             if self._aborted.is_set():
                 return None
-            process = self._new_process(source.store, plan)
+            process = (
+                SimulatedJobProcess(source.store, plan)
+                if self._is_simulated
+                else JobProcess(source.store, plan, self._template)
+            )
             self._processes.add(process)
         return process
 
@@ -343,9 +349,16 @@ class Worker:
             return is_open and not self._stopping.is_set()
 
         def await_jobs(request: Request) -> None:
+            taker = source.settler.taker
             is_idle = not (request.is_busy or (isolation and isolation.is_busy))
-            with self._burst.idling() if self._burst and is_idle else contextlib.nullcontext():
-                process.await_jobs(source.settler.taker, self._stopping)
+            if is_idle and self._burst is not None:
+                with self._burst.idling():
+                    process.await_jobs(taker, self._stopping)
+            elif is_idle and not self._is_simulated and (claims := taker.take_next()) is not None:
+                runner.submit(source.settler.begin(claims))
+                taker.pass_on(is_needed=bool(claims))
+            else:
+                process.await_jobs(taker, self._stopping)
 
         while True:
             try:

@@ -1077,6 +1077,16 @@ impl StoreCommand {
         }
     }
 
+    /// Returns whether an encoded command changes a queue. Reads only the command's tag.
+    pub const fn is_of_queue(command: &[u8]) -> bool {
+        matches!(command, [22, ..])
+    }
+
+    /// Returns false unless an encoded command ends as a [take that waits](super::Take::waits) does.
+    pub const fn may_be_waiting_take(command: &[u8]) -> bool {
+        matches!(command, [22, .., 1])
+    }
+
     /// Returns whether an encoded command queues for a lock. Reads only the command's tag.
     pub const fn is_acquire(command: &[u8]) -> bool {
         matches!(command, [9 | 12, ..])

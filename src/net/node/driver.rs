@@ -12,6 +12,7 @@ mod outages;
 mod quota;
 mod reads;
 mod report;
+mod waiting_takes;
 mod wall_clock;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -130,6 +131,7 @@ pub(super) struct MemberWork {
     /// The time at which to write the pending lines of the audit trail.
     audit_at: Option<Instant>,
     indexes: indexes::Indexes,
+    waiting_takes: waiting_takes::WaitingTakes,
     /// The term and the leader that were last reported in a log message.
     leader: Option<(u64, NodeId)>,
 }
@@ -173,6 +175,7 @@ impl Driver {
             self.follow_wall_clock();
             self.notice_stall();
             batch.drain(..).for_each(|input| self.take(input));
+            self.end_waits(self.work.now);
             self.notice_leader();
             // Handle timers after the inputs. If this thread was paused, the inputs may include the leader's heartbeat,
             // which makes an election unnecessary.
@@ -213,13 +216,20 @@ impl Driver {
 
     /// Returns the time at which the next round must run, even if no input arrives.
     fn next_alarm(&self) -> Instant {
-        let MemberWork { reads, closing, held, audit_at, indexes, .. } = &self.work;
+        let MemberWork { reads, closing, held, audit_at, indexes, waiting_takes, .. } = &self.work;
         let closing = closing.as_ref().map(ClosingStage::next);
         let of_store = (!self.work.background.has_store()).then(|| {
             [*audit_at, indexes.check_at].into_iter().flatten().fold(reads.next_alarm(), Instant::min)
         });
-        let optional =
-            [closing, held[0].until, held[1].until, held[2].until, of_store, self.next_pause_check()];
+        let optional = [
+            closing,
+            held[0].until,
+            held[1].until,
+            held[2].until,
+            of_store,
+            waiting_takes.until(),
+            self.next_pause_check(),
+        ];
         optional.into_iter().flatten().fold(self.executor.next_alarm(), Instant::min)
     }
 
@@ -477,6 +487,7 @@ impl Driver {
         if !self.work.killed {
             self.write_audit();
         }
+        self.end_waits(Instant::NEVER);
         // Held and queued requests never reached the replica, so they certainly had no effect.
         let held = std::mem::take(&mut self.work.held).into_iter().flat_map(|held| held.requests);
         let held = held.map(|(asker, _, ask)| MemberInput::Ask(asker, Duration::ZERO, ask));

@@ -4,6 +4,7 @@ import collections
 import json
 import os
 import signal
+import time
 
 import pytest
 
@@ -53,7 +54,7 @@ def test_the_pace_follows_the_durations():
     pace.samples.update(quick=[20e-6] * 3, slow=[1.0])
     assert pace.ahead(0, 1000) is None  # a long job came last
     pace.samples.update(quick=[20e-6] * 100)
-    assert pace.ahead(50, 1000) == (150, 4000, [("quick", 20)])
+    assert pace.ahead(50, 1000) == (150, 9000, [("quick", 20)])
     assert pace.ahead(0, 1000) is None  # nothing has ended since
     pace.samples.update(quick=[20e-6])
     assert pace.ahead(0, 7).most == 7
@@ -205,15 +206,16 @@ def test_jobs_that_a_lost_worker_has_taken_ahead_lose_no_try_and_are_then_taken_
         @tasks.task(tries=2)
         def work(name):
             note(name, current_job().try_number)
-            if name == "fatal" and os.path.exists("armed"):
-                os.kill(os.getppid(), signal.SIGKILL)
+            if name == "fatal":
+                os.kill(int(pathlib.Path("worker").read_text()), signal.SIGKILL)
                 time.sleep(600)
     """)
-    (shop.directory / "armed").touch()
     jobs = enqueue_all(shop, [*range(500), "fatal", *range(500, 600)])
     counted = []
     while jobs[500].status() != "failed":
-        if shop.start("--concurrency=2", "--burst").wait(TIMEOUT) == -signal.SIGKILL:
+        worker = shop.start("--concurrency=2", "--burst")
+        (shop.directory / "worker").write_text(str(worker.pid))
+        if worker.wait(TIMEOUT) == -signal.SIGKILL:
             counted.append(headers(shop)[jobs[500].id]["tries"])
         shop.member.kv.delete(prefix=key_of(shop.tasks, "live/consumer/"))
     assert counted in ([0, 1, 2], [1, 2])  # a process that has run out of jobs takes its next one singly
@@ -240,3 +242,48 @@ def test_a_frozen_process_keeps_only_one_job(shop):
         os.kill(int(dict(map(str.split, shop.read().splitlines()))["freeze"]), signal.SIGCONT)
     jobs[500].result(timeout=TIMEOUT)
     assert set(runs_of(shop).values()) == {1}
+
+
+def start_idle_worker(shop, *options):
+    shop.write(WORK + "\n    tasks.task(work.__wrapped__, name='once', tries=1)")
+    worker = shop.start("--concurrency=3", *options)
+    eventually(lambda: "running once, work" in shop.read("log") or "running work, once" in shop.read("log"))
+    return worker
+
+
+def starts_with_its_enqueue(shop, work):
+    """Return whether a new job is running by the time that its enqueue is answered, and is taken ahead."""
+    (shop.directory / "go").unlink(missing_ok=True)
+    job = work.enqueue("long")
+    header = headers(shop)[job.id]
+    (shop.directory / "go").touch()
+    assert job.result(timeout=TIMEOUT) == "long"
+    return bool(header["consumer"]) and header["tries"] == 0
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_an_idle_process_takes_a_job_with_the_write_that_enqueues_it(shop):
+    worker = start_idle_worker(shop)
+    work = shop.tasks.task(lambda _: None, name="work")
+    eventually(lambda: starts_with_its_enqueue(shop, work))
+    committed = shop.member.status().revision
+    time.sleep(1.2)
+    assert shop.member.status().revision == committed  # it waits without writes
+    worker.terminate()
+    assert worker.wait(TIMEOUT) == 0
+
+
+@pytest.mark.slow
+def test_an_idle_worker_also_starts_the_jobs_that_it_cannot_take_ahead(shop):
+    start_idle_worker(shop)
+    work, once = (shop.tasks.task(lambda _: None, name=name) for name in ("work", "once"))
+    eventually(lambda: starts_with_its_enqueue(shop, work))
+    (shop.directory / "go").unlink()
+    jobs = [
+        once.enqueue("long"),
+        work.options(line="ann").enqueue("long"),
+        work.options(delay=0.1).enqueue("long"),
+    ]
+    eventually(lambda: [(job.status(), job.info().tries) for job in jobs] == [("running", 1)] * 3)
+    assert headers(shop)[jobs[0].id]["tries"] == 1

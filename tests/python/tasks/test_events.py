@@ -15,7 +15,7 @@ import coterie
 from coterie.tasks import Tasks
 from coterie.tasks._running import Outcome
 from support.tasks.graphs import key_of
-from support.tasks.tries import run_try, settler_of
+from support.tasks.tries import begin, run_try, settler_of
 from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
 from support.waiting import TIMEOUT, eventually
 
@@ -127,7 +127,7 @@ def test_a_retry_that_is_taken_before_the_failed_try_is_forgotten_keeps_its_numb
     def exchange_and_take(*args):
         monkeypatch.undo()
         answer = exchange(*args)
-        assert settler.begin(tasks.queue.get(timeout=0)) is None
+        assert begin(settler, tasks.queue.get(timeout=0)) is None
         return answer
 
     monkeypatch.setattr(settler.taker, "exchange", exchange_and_take)

@@ -13,13 +13,12 @@ import pytest
 
 import coterie
 import coterie.testing
-from coterie._cluster.recipes.queues.items import claim_of
 from coterie.tasks import Fail, Postpone, Tasks, current_job
 from coterie.tasks._running import Outcome
 from support.cluster.quota import fill_store, make_room
 from support.cluster.runners import any_runner_fixture  # noqa: F401 - a fixture
 from support.tasks.graphs import key_of
-from support.tasks.tries import settler_of, take_items
+from support.tasks.tries import begin, settler_of, take_items
 from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
 from support.waiting import TIMEOUT, eventually
 
@@ -166,9 +165,9 @@ def test_the_late_success_of_a_lost_try_frees_nothing_that_another_try_uses(task
     first, second = tasks.task(abs, **limit).options(**options).enqueue_many([(1,), (2,)])
     with tasks._store.worker_queue() as lost, tasks._store.worker_queue() as healthy:
         settlers = [settler_of(tasks, queue) for queue in (lost, healthy)]
-        late = settlers[0].begin(lost.get(timeout=0))
+        late = begin(settlers[0], lost.get(timeout=0))
         tasks.client.kv.delete(prefix=key_of(tasks, "live/consumer/"))
-        current = settlers[1].begin(healthy.get(timeout=TIMEOUT))
+        current = begin(settlers[1], healthy.get(timeout=TIMEOUT))
         current.note_start("abs", 5)
         settlers[0].settle([(late, Outcome("done", result=b"1"))])
         assert (take_items(healthy, 1), second.status()) == ([], "waiting")
@@ -218,7 +217,7 @@ def test_one_request_takes_several_jobs_in_their_order(tasks):
     jobs = tasks.task(abs).enqueue_many(zip(range(9)))
     with tasks._store.worker_queue() as queue:
         items = take_items(queue, 8)
-        assert [claim_of(item).job.id for item in items] == [job.id for job in jobs[:8]]
+        assert [item._claim.job.id for item in items] == [job.id for job in jobs[:8]]
         for item in items:
             item.done()
 

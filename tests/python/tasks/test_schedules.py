@@ -9,7 +9,6 @@ from zoneinfo import ZoneInfo
 import pytest
 
 import coterie
-from coterie._cluster.recipes.queues.items import claim_of
 from coterie.tasks import Tasks
 from coterie.tasks._schedules import Scheduler
 from support.tasks.graphs import key_of
@@ -190,7 +189,7 @@ def test_a_task_gives_its_priority_to_periodic_and_other_jobs(tasks, look):
     order = []
     for _ in range(4):
         with tasks.queue.get(timeout=0) as item:
-            order.append(claim_of(item).job.id)
+            order.append(item._claim.job.id)
     assert order[1:] == [jobs[0].id, ordinary.id, jobs[1].id]
 
 

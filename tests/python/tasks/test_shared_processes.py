@@ -8,7 +8,6 @@ import signal
 import pytest
 
 import coterie
-from coterie._cluster.recipes.queues.items import claim_of, mark_ended
 from coterie._cluster.recipes.queues.messages import Consumed
 from coterie.tasks import Tasks
 from coterie.tasks._taking import Taker
@@ -43,18 +42,13 @@ def test_batches_keep_the_order_and_take_no_more_than_asked():
             queue.put(str(number))
         taker = Taker(queue)
         batches = [taker.exchange((), 6)[1] for _ in range(3)]
-        items = [item for batch in batches for item in batch]
-        ends, taken = taker.exchange([claim_of(item).end(Consumed(), 1) for item in items], 6)
-        for item in items:
-            mark_ended(item)
+        claims = [claim for batch in batches for claim in batch]
+        ends, taken = taker.exchange([claim.end(Consumed(), 1) for claim in claims], 6)
         assert (ends, [len(batch) for batch in (*batches, taken)]) == (("stored",) * 18, [6, 6, 6, 2])
-        assert [int(item.value) for item in items + taken] == list(range(20))
+        assert [int(claim.job.call) for claim in claims + taken] == list(range(20))
         assert (taker.exchange((), 6)[1], queue.qsize()) == ([], 2)
-        client.kv.delete(queue_key("numbers", f"live/item/{claim_of(taken[0]).job.id}"))
-        assert taker.exchange([claim_of(taken[0]).end(Consumed(), 1)], 6) == (("lost",), [])
-        taken[1].done()
-        with pytest.raises(coterie.LockLostError):
-            taken[0].done()
+        client.kv.delete(queue_key("numbers", f"live/item/{taken[0].job.id}"))
+        assert taker.exchange([claim.end(Consumed(), 1) for claim in taken], 6) == (("lost", "stored"), [])
 
 
 @pytest.mark.slow

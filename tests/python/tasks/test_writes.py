@@ -7,7 +7,7 @@ import pytest
 import coterie
 from coterie.tasks import Tasks
 from coterie.tasks._running import Outcome
-from support.tasks.tries import settler_of
+from support.tasks.tries import begin, settler_of
 
 
 @pytest.fixture
@@ -33,7 +33,7 @@ def worker_of(tasks):
         settler = settler_of(tasks, queue)
 
         def take():
-            current = settler.begin(queue.get(timeout=0))
+            current = begin(settler, queue.get(timeout=0))
             current.note_start(current.attempt.task, 5)
             return lambda outcome: settler.settle([(current, outcome)])
 

@@ -15,9 +15,13 @@ from typing import Any
 
 from coterie._base.system import signals
 from coterie._base.system.processes import start_python
+from coterie._base.system.templates import Template
 
 #: Returns the arguments of the interpreter, given the numbers that the child must pass to `enter`.
 Arguments = Callable[[Sequence[int]], list[str]]
+
+#: The bytes that a pipe holds in a few messages, with a margin.
+PIPE_BYTES = 65536 if sys.platform == "linux" else 4096
 
 if sys.platform == "win32":
     import _thread
@@ -67,7 +71,7 @@ if sys.platform == "win32":
             limits.basic.flags = _KILL_ON_JOB_CLOSE | _BREAKAWAY_OK | _DIE_ON_UNHANDLED_EXCEPTION
             _SetJobLimits(self._job, _EXTENDED_LIMIT_INFORMATION, ctypes.byref(limits), ctypes.sizeof(limits))
 
-        def spawn(self, arguments: Arguments, files: Sequence[int]) -> subprocess.Popen[bytes]:
+        def spawn(self, arguments: Arguments, files: Sequence[int], _template: Template) -> Any:
             """Start the child as a new interpreter. It must start no program before it has received a message."""
             handles = [*files]
             for handle in handles:
@@ -107,20 +111,18 @@ if sys.platform == "win32":
         """Return a function that waits some seconds for a message, and returns whether there is one."""
         return pipe.poll
 
-    async def readable(pipe: Pipe) -> None:
-        """Wait until a pipe has a message or is closed."""
-        loop = asyncio.get_running_loop()
-        event = asyncio.Event()
+    def run_until_readable(loop: asyncio.AbstractEventLoop, pipe: Pipe) -> None:
+        """Run an event loop until a pipe has a message or is closed."""
 
         def wait() -> None:
             with contextlib.suppress(OSError):  # the caller gets this error when it reads
                 pipe.poll(None)
             with contextlib.suppress(RuntimeError):  # the loop is closed
-                loop.call_soon_threadsafe(event.set)
+                loop.call_soon_threadsafe(loop.stop)
 
         # No event loop of Windows can watch a pipe without reading it. The loop's executor may be busy or shut down.
         _thread.start_new_thread(wait, ())
-        await event.wait()
+        loop.run_forever()
 
 else:
     import functools
@@ -144,10 +146,12 @@ else:
             self._sentinel, self._lifeline = os.pipe()
             self._leader: int | None = None
 
-        def spawn(self, arguments: Arguments, files: Sequence[int]) -> subprocess.Popen[bytes]:
-            """Start the child as a new interpreter. It must start no program before it has received a message."""
+        def spawn(self, arguments: Arguments, files: Sequence[int], template: Template) -> Any:
+            """Fork the child from a template, or else start a new interpreter. It must start no program before a message."""
             with self._starting(files) as descriptors:
-                child = start_python(arguments(descriptors), stdin=subprocess.DEVNULL, pass_fds=descriptors)
+                child = template.fork(descriptors) or start_python(
+                    arguments(descriptors), stdin=subprocess.DEVNULL, pass_fds=descriptors
+                )
             self._leader = child.pid
             return child
 
@@ -222,13 +226,20 @@ else:
         poll.register(pipe, select.POLLIN)
         return lambda seconds: bool(poll.poll(1000 * seconds))
 
-    async def readable(pipe: Pipe) -> None:
-        """Wait until a pipe has a message or is closed."""
-        loop = asyncio.get_running_loop()
-        event = asyncio.Event()
-        loop.add_reader(pipe.fileno(), event.set)
-        await event.wait()
+    def run_until_readable(loop: asyncio.AbstractEventLoop, pipe: Pipe) -> None:
+        """Run an event loop until a pipe has a message or is closed."""
+        loop.add_reader(pipe.fileno(), loop.stop)
+        loop.run_forever()
         loop.remove_reader(pipe.fileno())
 
 
-__all__ = ["CAN_CHECK_FORKS", "FORKS", "Pipe", "ProcessTree", "enter", "readable", "waiter_for"]
+__all__ = [
+    "CAN_CHECK_FORKS",
+    "FORKS",
+    "PIPE_BYTES",
+    "Pipe",
+    "ProcessTree",
+    "enter",
+    "run_until_readable",
+    "waiter_for",
+]

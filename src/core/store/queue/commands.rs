@@ -313,6 +313,9 @@ pub struct Take {
     pub only: Option<Vec<String>>,
     /// The jobs that it wants after the first `most`, although it cannot start them yet.
     pub ahead: Option<Ahead>,
+    /// Whether a member may hold the command back until a job is enqueued, or else answer it without an offer. The
+    /// consumer may have stopped by then, so all its jobs are taken ahead.
+    pub waits: bool,
 }
 
 /// A request for short jobs that will start soon.
@@ -517,9 +520,12 @@ impl WorkerProfile {
 }
 
 impl Ahead {
-    /// Returns how long a job of a task takes, if it is wanted.
-    pub(super) fn duration_of(&self, task: &str) -> Option<u64> {
-        self.durations.binary_search_by(|(known, _)| known[..].cmp(task)).ok().map(|at| self.durations[at].1)
+    /// Subtracts the duration of a job from the time, and returns whether its task is wanted and the time was enough.
+    pub(super) fn spend(&mut self, task: &str) -> bool {
+        let known = self.durations.binary_search_by(|(known, _)| known[..].cmp(task));
+        let left = known.ok().and_then(|at| self.time.checked_sub(self.durations[at].1));
+        self.time = left.unwrap_or(0);
+        left.is_some()
     }
 
     /// Returns how many jobs of the shortest task fit.

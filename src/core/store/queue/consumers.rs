@@ -1,5 +1,7 @@
 //! What a consumer does outside the commands: it announces itself with a lease, and watches for work.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 
 use super::WorkerProfile;
@@ -28,15 +30,23 @@ pub fn last_changes<P: AsRef<[u8]>, V: AsRef<[u8]>>(
     events: impl IntoIterator<Item = (P, Option<V>, Revision)>,
 ) -> (Revision, Revision) {
     let mut ended_at = 0;
+    // The items that were taken later on.
+    let mut taken = BTreeSet::new();
     for (path, value, revision) in events {
         let path = path.as_ref();
         let frees_item = match value {
-            // An item was added or given back.
-            Some(value) => {
-                keys::is_item(path)
-                    && ItemRecord::parse_any_priority(value.as_ref())
-                        .is_some_and(|item| item.consumer.is_empty())
+            Some(value) if keys::is_item(path) => {
+                match ItemRecord::parse_any_priority(value.as_ref()).map(|item| item.consumer.is_empty()) {
+                    // It was added or given back.
+                    Some(true) => !taken.contains(path),
+                    Some(false) => {
+                        taken.insert(path.to_vec());
+                        false
+                    }
+                    None => false,
+                }
             }
+            Some(_) => false,
             None if keys::is_item(path) => {
                 ended_at = ended_at.max(revision);
                 false

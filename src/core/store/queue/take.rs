@@ -10,7 +10,7 @@ use super::endings::Success;
 use super::job::{Home, Job, Timing};
 use super::lookups::ReadMode::Binding;
 use super::remains::reasons;
-use super::{Ahead, NoticeKind, Offer, QueueMachine, Step, Take, TakenJob, Timestamp};
+use super::{NoticeKind, Offer, QueueMachine, Step, Take, TakenJob, Timestamp};
 use crate::store::scheduler::keys::{self, CONSUMER_PREFIX, Note};
 use crate::store::scheduler::{Choosing, Selection};
 use crate::store::work::TICKETS;
@@ -78,9 +78,10 @@ impl QueueMachine<'_> {
             for (path, item) in &chosen {
                 self.begin_step(0)?;
                 let job = self.batch.live_job(keys::name_of(path), Binding);
-                let is_ahead = offer.taken.len() as u64 >= take.most;
+                let is_extra = offer.taken.len() as u64 >= take.most;
+                let is_ahead = is_extra || take.waits;
                 if let Some((job, item)) = job.as_ref().zip(*item).filter(|_| is_ahead)
-                    && !self.fits_ahead(&mut ahead, job, item)
+                    && !(is_calm && self.may_take_ahead(job, item) && (!is_extra || ahead.spend(&job.task)))
                 {
                     return Ok(());
                 }
@@ -185,15 +186,13 @@ impl QueueMachine<'_> {
         choice
     }
 
-    /// Returns whether a job may be taken ahead, and if so, subtracts its duration from the request.
-    fn fits_ahead(&self, ahead: &mut Ahead, job: &Job, chosen: &ChosenItem) -> bool {
+    /// Returns whether a job may be taken without counting a try.
+    fn may_take_ahead(&self, job: &Job, chosen: &ChosenItem) -> bool {
         // After a loss, the job still names its consumer. So one that kills machines runs out of tries.
         let is_first_try =
             job.tries == 0 && (job.consumer.is_empty() || queue_mutant!(self, LostJobIsTakenAhead));
         let is_limited = chosen.line.is_some() || chosen.has_concurrency || chosen.rate.is_some();
-        let is_free = is_first_try && chosen.tries > 1 && !is_limited && job.rules.expires.is_none();
-        let left = ahead.duration_of(&job.task).and_then(|duration| ahead.time.checked_sub(duration));
-        left.filter(|_| is_free).map(|left| ahead.time = left).is_some()
+        is_first_try && !job.task.is_empty() && chosen.tries > 1 && !is_limited && job.rules.expires.is_none()
     }
 
     /// Takes a job that was chosen, or fails it if it has no tries left. Returns nothing if it is not to run after all.

@@ -179,6 +179,11 @@ impl WorkScheduler {
         for rate in candidates.iter().filter_map(|candidate| candidate.rate) {
             rooms.entry(&rate.key).or_insert_with(|| room_of(rate));
         }
+        let known = |task: &str| worker.and_then(|worker| worker.task(task));
+        let tries_of = |task: &str| known(task).map_or(request.tries, |task| task.tries);
+        // The jobs of a task with only one try would otherwise hold a lost job back for good.
+        let is_last_try =
+            |task: &str, number: u64| number >= tries_of(task) && (number > 1 || known(task).is_none());
         let (mut bytes, mut has_last_try) = (0, None);
         loop {
             let open = candidates.iter_mut().filter(|candidate| candidate.obstacle(&rooms).is_none());
@@ -194,19 +199,24 @@ impl WorkScheduler {
             candidate.ready.next();
             let item = &self.items[path];
             let next_try = if candidate.has_chores { 0 } else { u64::from(item.tries) + 1 };
+            let tries = tries_of(candidate.task);
             // One crash must not fail two items for good.
-            let is_suspect = request.isolates && item.consumer.is_some() && next_try == request.tries;
-            if is_suspect && *has_last_try.get_or_insert_with(|| self.has_last_try(request)) {
+            let is_suspect = request.isolates && item.consumer.is_some() && next_try == tries;
+            if is_suspect
+                && *has_last_try.get_or_insert_with(|| {
+                    self.held_by(&request.consumer)
+                        .filter_map(|path| self.items.get(path))
+                        .any(|item| is_last_try(&item.task, item.tries.into()))
+                })
+            {
                 continue;
             }
             bytes += u64::from(item.bytes);
-            let task = worker.and_then(|worker| worker.task(candidate.task));
-            let tries = task.map_or(request.tries, |task| task.tries);
             if next_try > tries {
                 choice.exhausted.push(path.clone());
                 continue;
             }
-            if next_try == request.tries {
+            if is_last_try(candidate.task, next_try) {
                 has_last_try = Some(true);
             }
             candidate.slots = candidate.slots.map(|slots| slots - 1);
@@ -370,11 +380,6 @@ impl WorkScheduler {
 
     pub(super) fn has_worker(&self, task: &str) -> bool {
         self.consumers.iter().any(|id| self.profiles.get(id).is_none_or(|profile| profile.knows(task)))
-    }
-
-    fn has_last_try(&self, request: &TakeRequest) -> bool {
-        self.held_by(&request.consumer)
-            .any(|path| self.items.get(path).is_some_and(|item| u64::from(item.tries) >= request.tries))
     }
 }
 

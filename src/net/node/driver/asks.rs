@@ -45,7 +45,7 @@ impl Driver {
         if self.must_await_store(&asker, &ask) {
             return self.hold(HoldReason::Store, (asker, deadline, ask));
         }
-        let Some((asker, mut ask)) = self.admit_named_secret((asker, deadline, ask)) else { return };
+        let Some((asker, ask)) = self.admit_named_secret((asker, deadline, ask)) else { return };
         if self.must_await_roles(&asker, &ask) {
             return self.hold(HoldReason::Roles, (asker, deadline, ask));
         }
@@ -68,6 +68,11 @@ impl Driver {
         {
             return self.reply(asker, Err(outcome));
         }
+        self.pass_on_or_hold(asker, deadline, ask);
+    }
+
+    /// Passes a request that is admitted on to the replica.
+    pub(super) fn pass_on(&mut self, asker: RequestSource, deadline: Instant, mut ask: MemberRequest) {
         let kind = RequestKind::of(&ask);
         if let Some(limit) = self.limit_reached(&asker, kind) {
             let caller = self.caller_of(&asker).described();
@@ -282,6 +287,7 @@ impl Driver {
         for held in &mut self.work.held {
             held.requests.retain(|(asker, ..)| !theirs(asker));
         }
+        self.work.waiting_takes.forget(&connection);
         self.work.abandoned.extend(self.work.requests.of(theirs));
         if !has_exited || locked(&connection.holds).count() == 0 {
             return;

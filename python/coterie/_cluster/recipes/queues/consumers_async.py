@@ -226,6 +226,13 @@ class QueueConsumer(Uncopied):
             if taken.claims or taken.lull is not None:
                 return taken
 
+    async def take_next(self, holder: object) -> Taken | None:
+        """Let a member hold a request for one job until one is enqueued. Return None if none was, for a short time."""
+        consumer = await self.join()
+        take = self._new_take(consumer, 1)._replace(waits=True)
+        reply, taken = await self._request((), take, holder)
+        return None if reply.offer is None else taken
+
     async def join(self) -> str:
         """Announce this consumer on first use or after a lost lease. Return its id, or "" if the store is full."""
         # Avoid the lock in the usual case, because this method runs once for each item.
@@ -263,10 +270,9 @@ class QueueConsumer(Uncopied):
             ):  # the caller must still learn what has become of its ends
                 self.note_lost(request)
                 claims = []
-            for claim in claims:
-                self.in_progress.add(claim, holder)
-                if not take.consumer:
-                    self.reservations.add(claim, take.until, self.join)
+            self.in_progress.add(claims, holder)
+            for claim in () if take.consumer else claims:
+                self.reservations.add(claim, take.until, self.join)
         except (OverloadedError, UnavailableError):
             raise  # the request had no effect
         except BaseException:
@@ -362,11 +368,11 @@ class QueueConsumer(Uncopied):
 
     async def _forget(self, ends: Sequence[TryEnd]) -> None:
         """Note that items are no longer in progress."""
-        last_tries = [self.in_progress.remove((end.job, end.revision)) for end in ends]
+        had_last_try = self.in_progress.remove([(end.job, end.revision) for end in ends])
         for end in ends if self.reservations.items else ():
             self.reservations.items.pop((end.job, end.revision), None)
         # Other items may have been held back for an item on its last try (see `take`). They are free now.
-        if any(last_tries) or not all(isinstance(end.outcome, (Consumed, Done)) for end in ends):
+        if had_last_try or not {type(end.outcome) for end in ends} <= {Consumed, Done}:
             announce(self.siblings, self.machine.revision)
         if self.state is State.CLOSED:
             # Ignore a failure to delete the consumer's key, because the items themselves are finished.

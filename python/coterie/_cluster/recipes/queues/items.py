@@ -7,7 +7,7 @@ import logging
 import os
 import warnings
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
 from typing import NamedTuple, Protocol
 
@@ -17,7 +17,6 @@ from coterie._cluster.recipes.queues.messages import (
     Consumed,
     Failed,
     Interrupted,
-    NotStarted,
     TakenJob,
     TryEnd,
     TryOutcome,
@@ -87,16 +86,20 @@ class ItemsInProgress:
         #: Whether the client is closing, and gives the items back although the program still works on them.
         self.are_withdrawn = False
 
-    def add(self, claim: Claim, owner: object) -> None:
-        """Record that a thread or task has taken an item."""
-        self.items[key := claim.key] = claim
-        if claim.job.number >= self._tries:
-            self._last_tries[key] = owner
+    def add(self, claims: Iterable[Claim], owner: object) -> None:
+        """Record that a thread or task has taken some items."""
+        for claim in claims:
+            job, revision = claim
+            self.items[job.id, revision] = claim
+            if job.number >= self._tries:
+                self._last_tries[job.id, revision] = owner
 
-    def remove(self, key: tuple[str, int]) -> bool:
-        """Forget an item, and return whether it was on its last try."""
-        self.items.pop(key, None)
-        return self._last_tries.pop(key, None) is not None
+    def remove(self, keys: Sequence[tuple[str, int]]) -> bool:
+        """Forget some items, and return whether any was on its last try."""
+        for key in keys:
+            self.items.pop(key, None)
+        last_tries = [self._last_tries.pop(key, None) for key in keys] if self._last_tries else []
+        return any(owner is not None for owner in last_tries)
 
     def has_last_try(self, owner: object) -> bool:
         """Return whether a thread or task holds an item that is on its last try."""
@@ -188,18 +191,3 @@ class TakenItem(Uncopied):
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.value!r}, tries={self.tries})"
-
-
-def claim_of(item: TakenItem) -> Claim:
-    """Return an item as it was taken."""
-    return item._claim  # noqa: SLF001 - the package's accessor for this private attribute
-
-
-def return_later(item: TakenItem) -> None:
-    """Give an item back in the background without using up a try, unless it has ended."""
-    item._end_later(NotStarted())  # noqa: SLF001 - hidden from users
-
-
-def mark_ended(item: TakenItem) -> None:
-    """Record that an item has ended without a call of its methods."""
-    item._state = ItemState.ENDED  # noqa: SLF001 - hidden from users

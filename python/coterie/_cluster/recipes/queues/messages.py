@@ -82,6 +82,9 @@ class Take(NamedTuple):
     only: Sequence[str] | None = None
     #: The jobs that it wants after the first `most`, although it cannot start them yet.
     ahead: Ahead | None = None
+    #: Whether a member may hold the command back until a job is enqueued, or else answer it without an offer. The
+    #: consumer may have stopped by then, so all its jobs are taken ahead.
+    waits: bool = False
 
 
 class Consumed(NamedTuple):
