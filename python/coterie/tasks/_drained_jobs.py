@@ -11,8 +11,9 @@ from coterie._cluster.client.connections import origin_of
 from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.client.threads import owner
 from coterie._cluster.recipes.queues.items import Claim
-from coterie._cluster.recipes.queues.messages import Ahead, EndResult, JobDetails, TryEnd
+from coterie._cluster.recipes.queues.messages import Ahead, JobDetails, TryEnd
 from coterie._cluster.recipes.queues.queues_sync import consumer_of
+from coterie.tasks._joining import Answer
 from coterie.tasks._store import JobStore
 from coterie.tasks._taking import Taker
 from coterie.tasks._tested_jobs import is_testing, tested_items
@@ -53,9 +54,7 @@ class TestedJobs(AllJobs):
         self._numbers = itertools.count()
         self._is_empty = False
 
-    def exchange(
-        self, ends: Sequence[TryEnd], most: int, _ahead: Ahead | None = None
-    ) -> tuple[Sequence[EndResult], Sequence[Claim]]:
+    def exchange(self, ends: Sequence[TryEnd], most: int, _ahead: Ahead | None = None) -> Answer:
         # Two requests, because an end may add a job to choose from.
         if ends:
             return super().exchange(ends, 0)

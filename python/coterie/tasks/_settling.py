@@ -31,7 +31,7 @@ from coterie._cluster.recipes.queues.messages import (
     TryEnd,
     TryOutcome,
 )
-from coterie._cluster.recipes.queues.new_items import BATCH_MAX, REQUEST_MAX
+from coterie._cluster.recipes.queues.new_items import BATCH_MAX
 from coterie._cluster.recipes.queues.queues_sync import consumer_of
 from coterie._cluster.recipes.queues.reasons import described
 from coterie.exceptions import CoterieError, RequestError
@@ -43,7 +43,7 @@ from coterie.tasks._states import as_argument, has_ended
 from coterie.tasks._store import Attempt, JobStore
 from coterie.tasks._taking import Taker
 from coterie.tasks._texts import escape_line
-from coterie.tasks._tries import Try
+from coterie.tasks._tries import BATCH_BYTES_MAX, Try, size_of
 from coterie.tasks._values import decoded
 
 _log = logging.getLogger("coterie.tasks")
@@ -51,10 +51,6 @@ _log = logging.getLogger("coterie.tasks")
 INTERVAL = 1.0
 #: Seconds after which the start of a try is stored. A shorter try needs only the write of its end.
 START_DELAY = 0.01
-# The most bytes of the ends of tries that one request stores.
-_BATCH_BYTES_MAX = REQUEST_MAX // 2
-# About the bytes that the end of a job needs besides its result, in a request as well as in the budget of results.
-_END_OVERHEAD = 256
 _WARNINGS = {
     "dropped": "the result of %s is dropped: the store is nearly full",
     "deferred": "%s runs again later, because the store has no room for what other jobs need of it",
@@ -251,7 +247,7 @@ class Settler:
         """Store some ends with few requests. Add the jobs that the last one takes to `claims`."""
         tries = [current for current, _ in endings]
         ends = self._announce(endings)
-        sizes = [*map(_size_of, ends)]
+        sizes = [*map(size_of, ends)]
         for batch in _split_into_batches(sizes):
             self._store.make_room(sum(sizes[batch]))
             rest = [*zip(tries[batch], ends[batch], strict=True)]
@@ -303,7 +299,7 @@ class Settler:
             attempt.started,
         )
         has_history = store.keeps_history and current.tries and outcome.kind in ("done", "failed", "given up")
-        return end._replace(history=current.history(_size_of(end))) if has_history else end
+        return end._replace(history=current.history(size_of(end))) if has_history else end
 
     def _delay_after(self, current: Try, outcome: Outcome) -> float:
         if outcome.kind in ("unknown", "not started"):
@@ -397,20 +393,12 @@ def _end_of_later_claim(claim: Claim, earlier: TryEnd, result: EndResult) -> Try
     return claim.end(Interrupted(), earlier.tries)
 
 
-def _size_of(end: TryEnd) -> int:
-    outcome = end.outcome
-    size = len(end.history) + _END_OVERHEAD
-    if isinstance(outcome, Done):
-        return size + len(outcome.result)
-    return size + len(outcome.last_try) + 4 * len(outcome.reason) if isinstance(outcome, Failed) else size
-
-
 def _split_into_batches(sizes: Sequence[int]) -> Iterator[slice]:
     """Return the parts of a list that each fit into a request, given the sizes of its elements."""
     totals = [0, *itertools.accumulate(sizes)]
     start = 0
     while start < len(sizes):
-        fitting = bisect.bisect_right(totals, totals[start] + _BATCH_BYTES_MAX) - 1
+        fitting = bisect.bisect_right(totals, totals[start] + BATCH_BYTES_MAX) - 1
         stop = min(max(fitting, start + 1), start + BATCH_MAX)
         yield slice(start, stop)
         start = stop

@@ -14,6 +14,7 @@ from coterie._cluster.recipes.queues.messages import Ahead, EndResult, TryEnd
 from coterie._cluster.recipes.queues.new_items import BATCH_MAX
 from coterie._cluster.recipes.queues.queues_sync import WorkQueue, consumer_of
 from coterie._cluster.recipes.queues.watches_sync import Lull
+from coterie.tasks._joining import Answer, Joiner
 
 
 class Taker:
@@ -22,6 +23,7 @@ class Taker:
     def __init__(self, queue: WorkQueue) -> None:
         self.queue = queue
         self._consumer = consumer_of(queue)
+        self._joiner = Joiner(self._send)
         self._lock = threading.Lock()
         # The latest answer, if it was that no further job can start.
         self._lull: Lull | None = None
@@ -33,10 +35,12 @@ class Taker:
         self._watching = 0
         self._is_waiting = False
 
-    def exchange(
-        self, ends: Sequence[TryEnd], most: int, ahead: Ahead | None = None
-    ) -> tuple[Sequence[EndResult], Sequence[Claim]]:
+    def exchange(self, ends: Sequence[TryEnd], most: int, ahead: Ahead | None = None) -> Answer:
         """End the first of some tries, and take up to `most` jobs. Return what has become of each end, and the jobs."""
+        send = self._send if self._consumer.machine.is_on_members else self._joiner.exchange
+        return send(ends, most, ahead)
+
+    def _send(self, ends: Sequence[TryEnd], most: int, ahead: Ahead | None) -> Answer:
         consumer = self._consumer
         if not (most or ahead):
             return consumer.exchange(ends, 0, self)[0], []

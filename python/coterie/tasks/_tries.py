@@ -14,6 +14,7 @@ from coterie._cluster.recipes.queues.messages import (
     NotStarted,
     Postponed,
     Returned,
+    TryEnd,
     TryOutcome,
 )
 from coterie._cluster.recipes.queues.new_items import REQUEST_MAX, due_after
@@ -27,6 +28,10 @@ if TYPE_CHECKING:
 
 # The bytes that a request leaves for the outcome of a try and for its history.
 _END_MAX = REQUEST_MAX - 2048
+#: The most bytes of the ends of tries that one request stores.
+BATCH_BYTES_MAX = REQUEST_MAX // 2
+# About the bytes that the end of a job needs besides its result, in a request as well as in the budget of results.
+_END_OVERHEAD = 256
 
 
 class Try:
@@ -92,3 +97,12 @@ class Try:
         if len(history) + other_bytes > _END_MAX:
             history = to_json([record | {"trace": ""} for record in tries])
         return history if len(history) + other_bytes <= _END_MAX else to_json([self.record | {"trace": ""}])
+
+
+def size_of(end: TryEnd) -> int:
+    """Return about the bytes of an end."""
+    outcome = end.outcome
+    size = len(end.history) + _END_OVERHEAD
+    if isinstance(outcome, Done):
+        return size + len(outcome.result)
+    return size + len(outcome.last_try) + 4 * len(outcome.reason) if isinstance(outcome, Failed) else size

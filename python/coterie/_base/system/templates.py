@@ -1,6 +1,7 @@
-"""A template: a new interpreter that imports some of our modules, and then only forks. Its children share that work.
+"""A template: a new interpreter that imports some of our modules, and then only forks. The new processes share that work.
 
-Only Linux has templates. Elsewhere, the libraries of the system may not survive a fork.
+It forks twice, and the process in between exits, so that the template's owner can adopt the new one as its own child. Only
+Linux allows that.
 """
 
 from __future__ import annotations
@@ -11,42 +12,40 @@ import socket
 import struct
 import subprocess
 import sys
-import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from math import inf
 
 from coterie._base.system.processes import start_python
 from coterie._base.system.workers import KILL, fork
 
-# A request names the child to reap, or is 0 and has the descriptors for a new one. A reply is a status or an id.
-_NUMBER = struct.Struct("=i")
-# The reply about a child that still runs.
-_RUNNING = 1 << 30
+# The reply to a request is the id of the new process if there is one, and then 0 when it has been adopted.
+_REPLY = struct.Struct("=i")
 _DESCRIPTORS_MAX = 16
-# The most seconds between two questions whether a child has exited.
+# The most seconds between two looks whether a child has exited.
 _POLL_MAX = 0.02
+_NO_HANG = 0 if sys.platform == "win32" else os.WNOHANG
+_SET_CHILD_SUBREAPER, _GET_CHILD_SUBREAPER = 36, 37
 
 
 class Child:
-    """A child of a template. Its id stays valid until `join` has found its exit code."""
+    """An adopted child, with some methods of `multiprocessing.Process`."""
 
-    def __init__(self, pid: int, ask: Callable[[int], int | None]) -> None:
+    def __init__(self, pid: int) -> None:
         self.pid = pid
-        #: As in `multiprocessing`.
         self.exitcode: int | None = None
-        self._ask = ask
 
     def join(self, timeout: float | None) -> None:
         """Wait for the exit."""
         deadline = time.monotonic() + (inf if timeout is None else timeout)
-        pause = 0.0005
+        pause = 0.0002
         while self.exitcode is None:
-            if (status := self._ask(self.pid)) is None:  # the template is gone, and with it the status
-                self.kill()
-                self.exitcode = -KILL
-            elif status != _RUNNING:
-                self.exitcode = status
+            try:
+                pid, status = os.waitpid(self.pid, _NO_HANG)
+            except ChildProcessError:  # the program ignores SIGCHLD, or has reaped the child itself
+                pid, status = self.pid, 0
+            if pid:
+                self.exitcode = os.waitstatus_to_exitcode(status)
             elif time.monotonic() >= deadline:
                 return
             else:
@@ -60,69 +59,80 @@ class Child:
 
 
 class Template:
-    """It starts at its first use. `arguments` returns those of an interpreter that passes a number to `serve`."""
+    """It starts at its first use, and one thread may use it at a time.
+
+    `arguments` returns those of an interpreter that passes a number to `serve`.
+    """
 
     def __init__(self, arguments: Callable[[int], list[str]]) -> None:
         self._arguments = arguments
-        self._lock = threading.Lock()
-        self._process: subprocess.Popen[bytes] | None = None
         self._channel: socket.socket | None = None
+        self._resources = contextlib.ExitStack()
 
     def fork(self, descriptors: Sequence[int]) -> Child | None:
         """Start a child that gets these descriptors. Return None if the template cannot."""
-        if sys.platform != "linux":
-            return None
-        with self._lock:
-            if self._process is None:
-                self._channel, theirs = socket.socketpair()
-                with theirs:
-                    self._process = start_python(
-                        self._arguments(theirs.fileno()),
-                        ignores_terminal=True,
-                        stdin=subprocess.DEVNULL,
-                        pass_fds=[theirs.fileno()],
-                    )
-        pid = self._ask(0, descriptors)
-        return Child(pid, self._ask) if pid else None
+        if sys.platform == "linux":
+            with contextlib.suppress(OSError, struct.error):
+                channel = self._channel = self._channel or self._start()
+                with _adopting():
+                    socket.send_fds(channel, [b"!"], descriptors)
+                    if pid := _REPLY.unpack(channel.recv(_REPLY.size))[0]:
+                        channel.recv(_REPLY.size)
+                        return Child(pid)
+        return None
 
     def close(self) -> None:
         """End the template."""
-        with self._lock:
-            if self._process is not None and self._channel is not None:
-                self._channel.close()
-                self._process.kill()
-                self._process.wait()
+        self._resources.close()
 
-    def _ask(self, request: int, descriptors: Sequence[int] = ()) -> int | None:
-        with self._lock, contextlib.suppress(OSError, struct.error):
-            if self._channel is not None and sys.platform == "linux":
-                socket.send_fds(self._channel, [_NUMBER.pack(request)], descriptors)
-                reply: int = _NUMBER.unpack(self._channel.recv(_NUMBER.size))[0]
-                return reply
-        return None
+    def _start(self) -> socket.socket:
+        channel, theirs = socket.socketpair()
+        self._resources.enter_context(channel)
+        with theirs:
+            number = theirs.fileno()
+            process = start_python(
+                self._arguments(number), ignores_terminal=True, stdin=subprocess.DEVNULL, pass_fds=[number]
+            )
+        self._resources.enter_context(process)
+        self._resources.callback(process.kill)
+        channel.recv(1)  # the imports take long, and no other orphan should be adopted meanwhile
+        return channel
+
+
+@contextlib.contextmanager
+def _adopting() -> Iterator[None]:
+    """Let this process become the parent of its descendants that lose theirs."""
+    import ctypes  # the template does not need it
+
+    prctl = ctypes.CDLL(None).prctl
+    was_adopting = ctypes.c_int()
+    if prctl(_GET_CHILD_SUBREAPER, ctypes.byref(was_adopting)) or prctl(
+        _SET_CHILD_SUBREAPER, ctypes.c_ulong(1)
+    ):
+        raise OSError("this process cannot adopt others")
+    try:
+        yield
+    finally:
+        prctl(_SET_CHILD_SUBREAPER, ctypes.c_ulong(was_adopting.value))
 
 
 def serve(number: int) -> list[int]:
-    """In the template, fork on request. Only the children return, each with its descriptors."""
+    """In the template, fork on request. Only the new processes return, each with its descriptors."""
     with socket.socket(fileno=number) as channel, contextlib.suppress(OSError):
-        # A thread that `sitecustomize` has started would be missing in the children.
-        while sys.platform == "linux" and len(os.listdir("/proc/self/task")) == 1:  # noqa: PTH208 - pathlib is slower
-            request, descriptors, *_ = socket.recv_fds(channel, _NUMBER.size, _DESCRIPTORS_MAX)
+        channel.sendall(b"!")
+        # A thread that `sitecustomize` has started would be missing in the new processes.
+        while sys.platform == "linux" and len(os.listdir("/proc/self/task")) == 1:  # noqa: PTH208 - only their number counts
+            request, descriptors, *_ = socket.recv_fds(channel, 1, _DESCRIPTORS_MAX)
             if not request:
                 break
-            if child := _NUMBER.unpack(request)[0]:
-                pid, status = os.waitpid(child, os.WNOHANG)
-                reply = os.waitstatus_to_exitcode(status) if pid else _RUNNING
-            elif (reply := _fork()) is None:
-                return descriptors
+            if not (between := fork()):
+                if not (pid := fork()):
+                    return descriptors
+                channel.sendall(_REPLY.pack(pid))
+                break
+            with contextlib.suppress(ChildProcessError):
+                os.waitpid(between, 0)
             for descriptor in descriptors:
                 os.close(descriptor)
-            channel.sendall(_NUMBER.pack(reply))
+            channel.sendall(_REPLY.pack(0))
     os._exit(0)
-
-
-def _fork() -> int | None:
-    """Return None in the child, and otherwise its id, or 0 if there is none."""
-    with contextlib.suppress(OSError):
-        return fork() or None
-    return 0

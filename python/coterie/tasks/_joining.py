@@ -1,0 +1,75 @@
+"""Joins the requests of a worker's processes into one command. Where clients run the commands, each waits for the last."""
+
+from __future__ import annotations
+
+import collections
+import threading
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from coterie._cluster.recipes.queues.items import Claim
+from coterie._cluster.recipes.queues.messages import Ahead, EndResult, TryEnd
+from coterie.tasks._tries import BATCH_BYTES_MAX, size_of
+
+#: What has become of the first ends of a request, and the jobs that it has taken.
+Answer = tuple[Sequence[EndResult], Sequence[Claim]]
+
+
+@dataclass
+class _Request:
+    ends: Sequence[TryEnd]
+    most: int
+    ahead: Ahead | None
+    answer: Answer | BaseException | None = None
+
+
+class Joiner:
+    """The thread whose turn it is sends all requests that have come during the previous command."""
+
+    def __init__(self, send: Callable[[Sequence[TryEnd], int, Ahead | None], Answer]) -> None:
+        self._send = send
+        self._changed = threading.Condition()
+        self._pending = collections.deque[_Request]()
+        self._is_sending = False
+
+    def exchange(self, ends: Sequence[TryEnd], most: int, ahead: Ahead | None) -> Answer:
+        """Do as `send` does."""
+        request = _Request(ends, most, ahead)
+        self._pending.append(request)
+        while requests := self._await_turn(request):
+            try:
+                self._send_together(requests)
+            except BaseException as error:  # noqa: BLE001 - each thread raises it
+                for each in requests:
+                    each.answer = error
+            finally:
+                with self._changed:
+                    self._is_sending = False
+                    self._changed.notify_all()
+        if isinstance(request.answer, BaseException):
+            raise request.answer
+        return request.answer or ((), ())
+
+    def _await_turn(self, own: _Request) -> list[_Request]:
+        """Return the requests that this thread is to send; none if its own is answered."""
+        with self._changed:
+            self._changed.wait_for(lambda: own.answer is not None or not self._is_sending)
+            requests: list[_Request] = []
+            size = 0
+            while own.answer is None and self._pending:
+                size += sum(map(size_of, self._pending[0].ends))
+                if requests and size > BATCH_BYTES_MAX:
+                    break
+                requests.append(self._pending.popleft())
+                self._is_sending = True
+            return requests
+
+    def _send_together(self, requests: list[_Request]) -> None:
+        # The jobs that are taken ahead come last, and are for one process.
+        requests.sort(key=lambda request: request.ahead is not None)
+        ends = [end for request in requests for end in request.ends]
+        results, claims = self._send(ends, sum(request.most for request in requests), requests[-1].ahead)
+        for request in requests:
+            count = len(claims) if request is requests[-1] else request.most
+            request.answer = results[: len(request.ends)], claims[:count]
+            results, claims = results[len(request.ends) :], claims[count:]
