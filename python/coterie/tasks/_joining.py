@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import threading
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
@@ -13,6 +14,10 @@ from coterie.tasks._tries import BATCH_BYTES_MAX, size_of
 
 #: What has become of the first ends of a request, and the jobs that it has taken.
 Answer = tuple[Sequence[EndResult], Sequence[Claim]]
+# The part of the duration of a command for which the next one waits for the processes that it has served, and
+# the most seconds.
+_LINGER = 0.4
+_LINGER_MAX = 0.01
 
 
 @dataclass
@@ -21,6 +26,9 @@ class _Request:
     most: int
     ahead: Ahead | None
     answer: Answer | BaseException | None = None
+
+    def has_jobs(self) -> bool:
+        return isinstance(self.answer, tuple) and bool(self.answer[1])
 
 
 class Joiner:
@@ -31,12 +39,16 @@ class Joiner:
         self._changed = threading.Condition()
         self._pending = collections.deque[_Request]()
         self._is_sending = False
+        # The next command waits until so many requests are pending, but no longer than until this time.
+        self._expected = 0
+        self._linger_until = 0.0
 
     def exchange(self, ends: Sequence[TryEnd], most: int, ahead: Ahead | None) -> Answer:
         """Do as `send` does."""
         request = _Request(ends, most, ahead)
         self._pending.append(request)
         while requests := self._await_turn(request):
+            began = time.monotonic()
             try:
                 self._send_together(requests)
             except BaseException as error:  # noqa: BLE001 - each thread raises it
@@ -45,6 +57,9 @@ class Joiner:
             finally:
                 with self._changed:
                     self._is_sending = False
+                    # Otherwise, processes with short jobs would form two groups, each of which waits for the other.
+                    self._expected = len(self._pending) + sum(each.has_jobs() for each in requests)
+                    self._linger_until = (now := time.monotonic()) + min(_LINGER * (now - began), _LINGER_MAX)
                     self._changed.notify_all()
         if isinstance(request.answer, BaseException):
             raise request.answer
@@ -53,7 +68,8 @@ class Joiner:
     def _await_turn(self, own: _Request) -> list[_Request]:
         """Return the requests that this thread is to send; none if its own is answered."""
         with self._changed:
-            self._changed.wait_for(lambda: own.answer is not None or not self._is_sending)
+            while own.answer is None and (seconds := self._seconds_to_wait()) != 0:
+                self._changed.wait(seconds)
             requests: list[_Request] = []
             size = 0
             while own.answer is None and self._pending:
@@ -63,6 +79,11 @@ class Joiner:
                 requests.append(self._pending.popleft())
                 self._is_sending = True
             return requests
+
+    def _seconds_to_wait(self) -> float | None:
+        if self._is_sending:
+            return None
+        return max(self._linger_until - time.monotonic(), 0) if len(self._pending) < self._expected else 0
 
     def _send_together(self, requests: list[_Request]) -> None:
         # The jobs that are taken ahead come last, and are for one process.

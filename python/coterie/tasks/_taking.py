@@ -99,6 +99,7 @@ class Taker:
             return
         with self._lock:
             self._watching += 1
+        self._consumer.watch.is_wanted = self.may_have_jobs
         try:
             self._consumer.watch.await_item(
                 lull._replace(due=inf) if self._open else lull,
@@ -115,9 +116,7 @@ class Taker:
         lull = self._lull
         if lull is None:
             watch.wake_next(2)  # so that many idle processes get busy within few writes
-        elif (
-            is_needed or lull.due < inf or lull.awaits_end or lull.awaits_resume or not watch.is_current(lull)
-        ):
+        elif is_needed or self.may_have_jobs() or not (self._open or watch.is_ready_for(lull)):
             watch.wake_next()
 
     def look_again(self) -> None:

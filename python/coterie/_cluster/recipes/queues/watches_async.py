@@ -82,6 +82,8 @@ class QueueWatch(Follower):
         self._waiting = 0
         # The time at which a waiting caller will look for items that have become due.
         self._alarm = inf
+        #: Returns whether the latest event is worth waking a caller.
+        self.is_wanted: Callable[[], bool] = lambda: True
 
     @property
     def changed_at(self) -> int:
@@ -91,6 +93,11 @@ class QueueWatch(Follower):
     def is_current(self, lull: Lull) -> bool:
         """Return whether no known change may have let an item start since a lull began."""
         return max(self.freed_at, self._ended_at if lull.awaits_end else 0) <= lull.revision
+
+    def is_ready_for(self, lull: Lull) -> bool:
+        """Return whether a caller that is waiting already will notice the end of a lull."""
+        is_too_narrow = lull.awaits_resume and self.prefix != self._whole_prefix
+        return self._alarm <= lull.due and self._awaits_end >= lull.awaits_end and not is_too_narrow
 
     # Waiting and waking
 
@@ -107,13 +114,14 @@ class QueueWatch(Follower):
         """Wake one waiting caller, because this revision may have freed an item."""
         with self.changed:
             self.freed_at = max(self.freed_at, revision)
-            self.changed.notify()
+            if self.is_wanted():
+                self.changed.notify()
 
     def note_end(self, revision: int) -> None:
         """Wake one waiting caller, if an item waits for the end of another."""
         with self.changed:
             self._ended_at = max(self._ended_at, revision)
-            if self._awaits_end:
+            if self._awaits_end and self.is_wanted():
                 self.changed.notify()
 
     def wake_next(self, count: int = 1) -> None:
