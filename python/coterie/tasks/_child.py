@@ -6,9 +6,8 @@ import asyncio
 import contextlib
 import contextvars
 import functools
-import threading
 from collections.abc import Coroutine, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 from coterie._base.system import signals, trees
 from coterie._cluster.connect.hosting import never_host
@@ -26,7 +25,7 @@ from coterie.tasks._running import (
     run_call_in_loop,
 )
 from coterie.tasks._shared_child import SharedChild
-from coterie.tasks._stacks import Place, StackServer
+from coterie.tasks._stacks import StackServer
 from coterie.tasks._store import JobCall, JobStore
 
 
@@ -43,9 +42,7 @@ def main(numbers: Sequence[int], store: JobStore | None = None) -> None:
         runner.close()
 
 
-class _ReadyJob(NamedTuple):
-    job: ClaimedJob
-    call: JobCall
+_ReadyJob = tuple[ClaimedJob, JobCall]
 
 
 class _Child:
@@ -125,19 +122,18 @@ class _Child:
             if framework.is_loaded():
                 framework.before_job(self._loop_runner)
                 self._context.run(framework.prepare_context)
-            self._stacks.places = {}
+            self._stacks.running = None
             # Not in a copy of the context, because what the import of a task's module sets must hold for all jobs.
             if not isinstance(call := prepare_call(self._store, job.attempt, self._context.run), Outcome):
-                return _ReadyJob(job, call)
+                return job, call
             self._end(job, call)
         return None
 
     def _needs_only_loop(self, ready: _ReadyJob) -> bool:
-        return needs_only_loop(self._store, ready.call) and not framework.is_loaded()
+        return needs_only_loop(self._store, ready[1]) and not framework.is_loaded()
 
     def _run_in_scope(self, job: ClaimedJob, call: JobCall) -> None:
-        scope = Scope(self._run, self._context.copy())
-        self._stacks.places = {job.attempt.job: Place(threading.get_ident(), lambda: scope.awaited)}
+        scope = self._stacks.running = Scope(self._run, self._context.copy())
         outcome = run_call(
             self._store, job.attempt, call, scope, functools.partial(self._worker.note_stage, job)
         )
@@ -148,13 +144,12 @@ class _Child:
 
     def _coroutines(self, first: _ReadyJob) -> Tries:
         """Yield a job's coroutine, and those of the queued jobs up to the first that needs more than the loop."""
-        thread = threading.get_ident()
         ready: _ReadyJob | None = first
         while ready is not None and self._needs_only_loop(ready):
             job, call = ready
             report = functools.partial(self._worker.note_stage, job)
             coroutine = run_call_in_loop(self._store, job.attempt, call, None, report)
-            self._stacks.places = {job.attempt.job: Place(thread, lambda: coroutine)}  # noqa: B023 - only this job
+            self._stacks.running = coroutine
             self._note_end(job, (yield coroutine, self._context.copy()))
             ready = None if framework.is_loaded() else self._next_job()
         self._ready = ready

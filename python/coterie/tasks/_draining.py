@@ -26,7 +26,7 @@ from coterie.tasks._drained_jobs import REREAD_MAX, AllJobs, jobs_to_drain
 from coterie.tasks._job_loop import LocalRunner, run_jobs
 from coterie.tasks._running import Outcome, Scope, exceeded, postponement, run, within_limit
 from coterie.tasks._settling import Settler
-from coterie.tasks._store import JobCall, JobStore
+from coterie.tasks._store import TRIES_MAX, JobCall, JobStore
 from coterie.tasks._tries import Try
 
 # A drain counts as endless after this many tries that enqueue a job or postpone their own, apart from those of the jobs
@@ -196,7 +196,7 @@ class LocalScope(Scope):
 
         def report(call: JobCall, _: object) -> None:
             if not current.tries:  # only the first stage counts
-                current.note_start(call.task.name, call.tries)
+                current.note_start(call.task.name, min(call.tries, TRIES_MAX))
                 on_start()
 
         self._job = current.attempt.job

@@ -59,8 +59,8 @@ class Holdings:
         """Number some new tries."""
         now = Journal.now()
         deadline = now + ANSWER_TIMEOUT
-        for number, current in enumerate(tries, first := self.next_number):
-            self.held[number] = Holding(current, deadline)
+        first = self.next_number
+        self.held.update(enumerate([Holding(current, deadline) for current in tries], first))
         self.next_number += len(tries)
         self.count += len(tries)
         if is_ahead:
@@ -76,29 +76,28 @@ class Holdings:
         if entries:
             self.latest_entry = entries[-1][1]
         for kind, number, claimed, written, content in entries:
-            if kind == STAGE:
-                self._note_stage(held[number], written, content)
-                continue
-            holding = held.pop(number)
+            holding = held[number]
             current = holding.current
-            current.seconds = written - claimed
+            if kind == STAGE:
+                current.task, current.tries, limit, holding.stage = decode_stage(content)
+                if not holding.has_started:
+                    holding.has_started = True
+                    holding.deadline = inf if limit is None else self._note_limit(holding, limit, written)
+                continue
+            del held[number]
+            current.seconds = seconds = written - claimed
             if holding.has_started:
-                samples.setdefault(current.attempt.task, []).append(current.seconds)
+                samples[current.attempt.task].append(seconds)
             else:
                 self.count -= 1
             outcome = Outcome("done", result=content) if kind == DONE else decode_outcome(content)
             self.endings.append((current, outcome))
 
-    def _note_stage(self, holding: Holding, time: float, content: bytes) -> None:
-        task, tries, limit, holding.stage = decode_stage(content)
-        if not holding.has_started:
-            holding.has_started = True
-            holding.deadline = inf
-            if limit is not None:
-                holding.limit = limit
-                holding.deadline = time + limit
-                self.first_deadline = min(self.first_deadline, holding.deadline)
-            holding.current.note_start(task, tries)
+    def _note_limit(self, holding: Holding, limit: float, start: float) -> float:
+        """Return the deadline of a try."""
+        holding.limit = limit
+        self.first_deadline = min(self.first_deadline, start + limit)
+        return start + limit
 
     def count_unclaimed(self) -> int:
         """Return the number of tries that the process has not begun."""

@@ -61,6 +61,7 @@ class Isolation:
 
     def request(self) -> Request:
         """Return the request of the process, without the slots of the jobs that run alone."""
+        self._raise_errors()
         request = self.process.request()
         if jobs := [current.attempt.job for current, outcome in request.endings if outcome.is_interrupted]:
             with self._suspects.lock:
@@ -71,7 +72,6 @@ class Isolation:
             endings = [*request.endings, *self._deal_with(loss)]
         if not self._runs:
             return request._replace(endings=endings)
-        self._raise_errors()
         return request._replace(endings=endings, slots=max(request.slots - len(self._runs), 0), ahead=None)
 
     def submit(self, tries: Sequence[Try]) -> None:
@@ -98,7 +98,7 @@ class Isolation:
         self._raise_errors()
 
     def _raise_errors(self) -> None:
-        """Forget the runs that have ended."""
+        """Forget the runs that have ended, and raise the first error among them."""
         while self._runs and self._runs[0].done():
             self._runs.popleft().result()
 

@@ -52,11 +52,11 @@ def run_jobs(
         request = process.request()
         if not is_open():
             request = request._replace(goes_on=False, slots=0, ahead=None)
-        if request.endings or request.still_running or (request.slots and taker.may_have_jobs()):
+        # An end may let another job start.
+        slots = request.slots if request.endings or taker.may_have_jobs() else 0
+        if slots or request.endings or request.still_running:
             try:
-                process.submit(
-                    settler.settle(request.endings, request.slots, request.ahead, request.still_running)
-                )
+                process.submit(settler.settle(request.endings, slots, request.ahead, request.still_running))
             finally:
                 taker.pass_on()
         elif request.slots:

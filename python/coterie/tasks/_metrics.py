@@ -85,9 +85,8 @@ class QueueMetrics:
         yield new_gauge(
             "coterie_tasks_slots", "Jobs that this worker can run at a time.", self._slots, queue=queue
         )
-        yield new_gauge(
-            "coterie_tasks_running", "Jobs that this worker runs.", len(self._settler.running), queue=queue
-        )
+        running = min(len(self._settler.running), self._slots)  # the others were taken ahead, or have ended
+        yield new_gauge("coterie_tasks_running", "Jobs that this worker runs.", running, queue=queue)
         with contextlib.suppress(CoterieError):
             text = "Jobs that wait or run, on all workers."
             size = self._survey().size()

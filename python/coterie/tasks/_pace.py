@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import collections
+
 from coterie._cluster.recipes.queues.messages import Ahead
 from coterie._cluster.recipes.queues.new_items import BATCH_MAX
 
@@ -21,7 +23,7 @@ class Pace:
         # The seconds of each short task.
         self._durations: dict[str, float] = {}
         #: For each task, the seconds of the tries that have ended since the latest request.
-        self.samples: dict[str, list[float]] = {}
+        self.samples = collections.defaultdict[str, list[float]](list)
         # The tries since the latest long one. A task whose durations vary must not cause large withdrawals.
         self._streak = 0
 

@@ -21,14 +21,15 @@ import pickle
 import threading
 import time
 from collections.abc import Callable, Iterable
-from typing import Any, NamedTuple
+from dataclasses import dataclass
+from typing import Any
 
 from coterie._base.system.trees import Pipe, waiter_for
 from coterie._coterie import Journal
 from coterie.exceptions import StoppedError
 from coterie.tasks._plans import StartupPlan
 from coterie.tasks._running import Outcome, Stage, flush_streams
-from coterie.tasks._store import Attempt, JobCall
+from coterie.tasks._store import TRIES_MAX, Attempt, JobCall
 
 _log = logging.getLogger("coterie.tasks")
 #: The kinds of entry: how a try ends if its process ends now, a result, and any other outcome.
@@ -39,7 +40,8 @@ LOOK_INTERVAL = 0.25
 _ROOM_INTERVAL = 0.0002
 
 
-class ClaimedJob(NamedTuple):
+@dataclass(slots=True)
+class ClaimedJob:
     """A job that the worker can no longer withdraw."""
 
     attempt: Attempt
@@ -56,7 +58,7 @@ def encode_batch(attempts: Iterable[Attempt], first: int, start_by: float) -> by
 
 @functools.lru_cache(1024)
 def _encode_stage(task: str, tries: int, limit: float | None, stage: Stage) -> bytes:
-    return pickle.dumps((task, tries, limit, stage))
+    return pickle.dumps((task, min(tries, TRIES_MAX), limit, stage))
 
 
 @functools.lru_cache(1024)
@@ -99,7 +101,7 @@ class WorkerConnection:
         if kind == "run":
             attempts, first, start_by = content
             self._queued.extend([*zip(attempts, itertools.count(first), itertools.repeat(start_by))])
-            self._low_water = (len(self._queued) + 1) // 2
+            self._low_water = len(self._queued) // 4 + 1
         return kind, content
 
     def receive_reply(self) -> object:
@@ -125,7 +127,7 @@ class WorkerConnection:
         while self._queued:
             fields, number, start_by = self._queued.popleft()
             if (claimed := self._journal.claim(number)) is not None:
-                job = ClaimedJob(Attempt._make(fields), number, claimed)
+                job = ClaimedJob(tuple.__new__(Attempt, fields), number, claimed)
                 if claimed <= start_by:
                     return job
                 self.end(job, Outcome("postponed"))  # the worker was too busy to withdraw it

@@ -124,25 +124,32 @@ class Settler:
         """Return the tries of some jobs, except those that are running here already, or cannot start now."""
         now = time.time()
         tries = []
+        running = self.running
         with self._lock:
             self.begun += len(claims)
             for claim in claims:
                 job = claim.job
-                if job.id in self.running:
-                    self.running[job.id].claims.append(claim)
+                if job.id in running:
+                    running[job.id].claims.append(claim)
                     continue
                 attempt = Attempt(job.id, job.number, job.call, job.task, job.depth, self._worker, now, [])
                 tries.append(current := Try(claim, attempt))
-                self.running[job.id] = current
+                running[job.id] = current
+        # Most jobs are complete as they come.
+        handlers = {task for task in {claim.job.task for claim in claims} if self._store.is_handler(task)}
+        incomplete = {job.id for job, _ in claims if job.needs or job.number > 1 or job.task in handlers}
+        if not incomplete:
+            return tries
         try:
-            return [current for current in tries if self._prepare(current, current.claims[0].job)]
+            return [each for each in tries if each.attempt.job not in incomplete or self._prepare(each)]
         except BaseException:
             for current in tries:
                 self._leave(current, lambda _: NotStarted())
             raise
 
-    def _prepare(self, current: Try, job: TakenJob) -> bool:
+    def _prepare(self, current: Try) -> bool:
         """Return whether a try can start, and otherwise give its job back."""
+        job = current.claims[0].job
         if job.follows_loss:
             self._emit(job.id, job.task, job.number - 1, LOST_WORKER, None)
         try:
@@ -162,7 +169,7 @@ class Settler:
                 return False
             arguments = {id: as_argument(id, state) for id, state in zip(job.needs, states, strict=True)}
             current.attempt = current.attempt._replace(arguments=arguments)
-        elif job.task in store.tasks and store.tasks[job.task].is_handler:
+        elif store.is_handler(job.task):
             current.attempt = current.attempt._replace(arguments=self._failed_call(job.call))
         if job.number > 1 and store.keeps_history:
             tries = json.loads(store.read_details([job.id])[0].history or "{}").get("tries", [])

@@ -60,8 +60,10 @@ class StackServer:
     """
 
     def __init__(self, connection: Pipe) -> None:
-        #: The running jobs.
+        #: The running jobs of a process with several slots.
         self.places: dict[str, Place] = {}
+        #: With one slot: the coroutine of the running job, or the scope in which it is called.
+        self.running: object = None
         self._loop_thread = threading.get_ident()
         # `threading` does not list this thread, so a job that joins all threads does not wait for it.
         _thread.start_new_thread(self._serve, (connection,))
@@ -71,8 +73,11 @@ class StackServer:
         with contextlib.suppress(EOFError, OSError):
             connection.send([*map(self._stack_of, connection.recv())])
 
+    def _find_awaited(self) -> object:
+        return self.running.awaited if isinstance(self.running, Scope) else self.running
+
     def _stack_of(self, job: str) -> Stack:
-        thread, find_awaited = self.places.get(job) or Place(self._loop_thread, lambda: None)
+        thread, find_awaited = self.places.get(job) or Place(self._loop_thread, self._find_awaited)
         if inspect.iscoroutine(awaited := find_awaited()):
             thread = self._loop_thread if awaited.cr_running else None
         if thread is None:

@@ -71,6 +71,8 @@ _producers = weakref.WeakKeyDictionary["JobStore", tuple[Client, Producer]]()
 
 DEFAULT_BUDGET = "256 MiB"
 DEFAULT_RESULT_TTL = 600.0
+#: More tries than this count as this many.
+TRIES_MAX = 1 << 63
 _DEFAULT_TRIES: int = inspect.signature(Client.queue).parameters["tries"].default
 
 
@@ -323,7 +325,7 @@ class JobStore:
 
     def _profile_of(self, name: str) -> TaskProfile:
         task = self.tasks[name]
-        tries = min(task.tries or self.tries, 1 << 63)
+        tries = min(task.tries or self.tries, TRIES_MAX)
         return TaskProfile(
             name, tries, self.has_handler(name) or False, task.concurrency, self.rate_rule(name)
         )
@@ -353,6 +355,10 @@ class JobStore:
         """Return a task's own delay after its try with this number has failed, if it has one."""
         delays = self.tasks[task].retry_delays if task in self.tasks else ()
         return delays[min(number, len(delays)) - 1] if delays else None
+
+    def is_handler(self, task: str) -> bool:
+        """Return whether a task takes the failures of another."""
+        return task in self.tasks and self.tasks[task].is_handler
 
     def has_handler(self, task: str) -> bool | None:
         """Return whether a task has a failure handler; None if this process does not know the task."""

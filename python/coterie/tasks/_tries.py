@@ -58,7 +58,7 @@ class Try:
     def note_start(self, task: str, tries: int) -> None:
         """Note that the job's process has found the task."""
         self.task = task
-        self.tries = min(tries, 1 << 63)
+        self.tries = tries
 
     def duration(self) -> float:
         """Return the seconds from its start to its end."""

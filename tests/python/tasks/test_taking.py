@@ -1,13 +1,16 @@
-"""A worker takes jobs and stores results in batches, but never takes more jobs than it can start."""
+"""Each process takes its own jobs. `test_ahead.py` has those that it takes before it can start them."""
 
 import os
 import signal
+import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 import coterie
+from coterie._cluster.recipes.queues.messages import Ahead, Consumed, TryEnd
 from coterie.tasks import Tasks
+from coterie.tasks._joining import Joiner
 from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
 from support.waiting import TIMEOUT, eventually
 
@@ -123,3 +126,82 @@ def test_closing_the_queue_ends_a_worker_in_another_thread():
         assert job.result(TIMEOUT) == 1
         tasks.queue.close()
         assert worker.result(TIMEOUT) is None
+
+
+def test_requests_that_come_during_a_command_share_the_next_one():
+    def send(ends, most, ahead):
+        sent.append(([end.job for end in ends], most, ahead))
+        if len(sent) == 1:
+            eventually(lambda: len(joiner._pending) == 2)
+        return ["stored"] * len(ends), [*range(most + (ahead.most if ahead else 0))]
+
+    def exchange(job, most, ahead=None):
+        return threads.submit(joiner.exchange, [TryEnd(job, 1, 1, 1, Consumed())], most, ahead)
+
+    sent, joiner, ahead = [], Joiner(send), Ahead(2, 100, [])
+    with ThreadPoolExecutor(3) as threads:
+        first = exchange("a", 0)
+        eventually(lambda: sent)
+        answers = [future.result(TIMEOUT) for future in [exchange("b", 1, ahead), exchange("c", 1), first]]
+    assert sent == [(["a"], 0, None), (["c", "b"], 2, ahead)]
+    assert answers == [(["stored"], [1, 2, 3]), (["stored"], [0]), (["stored"], [])]
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("starts_thread", [False, True])
+def test_each_process_is_a_child_of_its_worker_that_imports_the_module_itself(
+    shop, starts_thread, monkeypatch
+):
+    shop.write_module(
+        "import threading, time\nthreading.Thread(target=time.sleep, args=[600], daemon=True).start()",
+        "sitecustomize.py",
+    )
+    if starts_thread:
+        monkeypatch.setenv("PYTHONPATH", str(shop.directory), prepend=os.pathsep)
+    shop.write("""
+        import random, threading
+        importer = os.getpid()
+        alive = any(thread.is_alive() and thread.daemon for thread in threading.enumerate())
+        tasks.around_process(lambda: note(os.getppid(), importer == os.getpid(), alive, random.random()))
+        atexit.register(note, "exit")
+    """)
+    worker = shop.start("--concurrency=3", "--burst")
+    assert worker.wait(TIMEOUT) == 0
+    starts = [line.rsplit(" ", 1) for line in shop.read().splitlines() if line != "exit"]
+    assert (len({number for _, number in starts}), shop.read().count("exit")) == (3, 4)
+    if sys.platform != "win32":  # there, a launcher is the worker's parent
+        assert {facts for facts, _ in starts} == {f"{worker.pid} True {starts_thread}"}
+
+
+@pytest.mark.ci
+def test_coroutines_that_follow_each_other_leave_nothing_to_the_next(shop):
+    shop.write("""
+        import contextvars, signal
+        variable = contextvars.ContextVar("variable", default=None)
+
+        @tasks.task(tries=2)
+        async def work(way):
+            seen = variable.get()
+            variable.set(way)
+            if way == "cancel others":
+                for task in asyncio.all_tasks() - {asyncio.current_task()}:
+                    task.cancel()
+                await asyncio.sleep(0)
+            elif way == "cancel itself":
+                asyncio.current_task().cancel()
+            elif way == "stop":
+                asyncio.get_running_loop().stop()
+                await asyncio.sleep(0.01)
+            elif way == "exit":
+                await asyncio.gather(leave(), asyncio.sleep(0.05))
+            return [seen, os.getpid()]
+
+        async def leave():
+            sys.exit(3)
+    """)
+    ways = ["plain", "cancel others", "plain", "cancel itself", "plain", "stop", "plain", "exit", "plain"]
+    jobs = [shop.enqueue("work", way) for way in ways]
+    shop.burst()
+    [failure] = shop.tasks.failures()
+    assert (failure.args, failure.reason) == (["exit"], "SystemExit: 3")
+    assert len({tuple(job.result(timeout=0)) for job in jobs if job.id != failure.id}) == 1
