@@ -20,10 +20,10 @@ mod errors;
 mod forks;
 mod guard;
 mod interpreter;
-mod journal;
 mod logger;
 mod pool;
 mod routing;
+mod scoreboard;
 mod system;
 mod tagged_json;
 mod textbook;
@@ -79,8 +79,6 @@ mod _coterie {
     #[pymodule_export]
     use super::forks::{forks_generation, forks_note_hooks, forks_sleep, forks_watch};
     #[pymodule_export]
-    use super::journal::Journal;
-    #[pymodule_export]
     use super::pool::{
         PoolCore, PoolEncoder, PoolFunction, PoolJob, PoolListener, PoolMap, PoolWorkerChannel,
         pool_await_end, pool_decode, pool_follow, pool_hold, pool_pin, pool_resume,
@@ -89,6 +87,8 @@ mod _coterie {
     use super::routing::balance::{PyBalancer, PyLease, PyProxy};
     #[pymodule_export]
     use super::routing::ring::PyRing;
+    #[pymodule_export]
+    use super::scoreboard::Scoreboard;
     #[pymodule_export]
     use super::tagged_json::tagged_json;
     #[pymodule_export]

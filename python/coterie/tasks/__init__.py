@@ -13,7 +13,7 @@
 # `_obstacles` delays the jobs that cannot start here, and `_counts` tells why the others wait.
 # A job's process: `_child` is its main function, `_shared_child` fills several slots, and `_running` calls hooks and task.
 # `_current` is what the task sees of its try.
-# `_protocol` has the messages between the two, and the journal in their shared memory.
+# `_protocol` has the messages between the two, and the scoreboard in their shared memory.
 # `_draining` runs jobs in the process of a test. `_framework` has what workers and drains do for Django, and the modules
 # `_django…` are the backend for `django.tasks`.
 # `_logs` sets up the logging of both kinds of process.

@@ -11,7 +11,7 @@ from typing import Any
 
 from coterie._base.system import signals, trees
 from coterie._cluster.connect.hosting import never_host
-from coterie._coterie import Journal
+from coterie._coterie import Scoreboard
 from coterie.tasks import _framework as framework
 from coterie.tasks._coroutine_jobs import CoroutineJobs, Tries
 from coterie.tasks._protocol import ClaimedJob, WorkerConnection
@@ -32,11 +32,11 @@ from coterie.tasks._store import JobCall, JobStore
 def main(numbers: Sequence[int], store: JobStore | None = None) -> None:
     """Run jobs until the worker has no more. `store` is given if this process was forked."""
     never_host()  # this process is killed at a job's time limit
-    messages, stacks, *journal = trees.enter(numbers)
+    messages, stacks, *scoreboard = trees.enter(numbers)
     # The loop exists before the import, because a module may bind its clients to the current loop.
     runner = asyncio.Runner()
     with trees.Pipe(messages) as pipe:
-        worker = WorkerConnection(pipe, Journal(journal))
+        worker = WorkerConnection(pipe, Scoreboard(scoreboard))
         _Child(worker, loop := runner.get_loop(), StackServer(trees.Pipe(stacks))).serve(store)
     if not loop.is_closed():
         runner.close()

@@ -1,4 +1,4 @@
-"""The tries that one process holds, as its worker knows them from the journal."""
+"""The tries that one process holds, as its worker knows them from the scoreboard."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from math import inf
 
-from coterie._coterie import Journal
+from coterie._coterie import Scoreboard
 from coterie.tasks._pace import WITHDRAWAL_DELAY, Pace
 from coterie.tasks._protocol import DONE, STAGE, decode_outcome, decode_stage
 from coterie.tasks._running import Outcome, Stage
@@ -33,10 +33,10 @@ class Holding:
 
 
 class Holdings:
-    """One thread may use it at a time. Its times are those of `Journal.now`."""
+    """One thread may use it at a time. Its times are those of `Scoreboard.now`."""
 
-    def __init__(self, journal: Journal, slots: int, *, reports_starts: bool) -> None:
-        self._journal = journal
+    def __init__(self, scoreboard: Scoreboard, slots: int, *, reports_starts: bool) -> None:
+        self._scoreboard = scoreboard
         self._reports_starts = reports_starts
         self.pace = Pace(slots)
         #: The tries by their numbers, which count from 0 in the order in which the process gets them.
@@ -57,7 +57,7 @@ class Holdings:
 
     def add(self, tries: Sequence[Try], *, is_ahead: bool) -> None:
         """Number some new tries."""
-        now = Journal.now()
+        now = Scoreboard.now()
         deadline = now + ANSWER_TIMEOUT
         first = self.next_number
         self.held.update(enumerate([Holding(current, deadline) for current in tries], first))
@@ -69,10 +69,10 @@ class Holdings:
             self._unreported += zip(itertools.repeat(now + START_DELAY), range(first, self.next_number))
 
     def read(self) -> None:
-        """Apply the new entries of the journal."""
+        """Apply the new entries of the scoreboard."""
         held = self.held
         samples = self.pace.samples
-        entries = self._journal.read()
+        entries = self._scoreboard.read()
         if entries:
             self.latest_entry = entries[-1][1]
         for kind, number, claimed, written, content in entries:
@@ -101,27 +101,27 @@ class Holdings:
 
     def count_unclaimed(self) -> int:
         """Return the number of tries that the process has not begun."""
-        return self.next_number - self._journal.withdraw(0)
+        return self.next_number - self._scoreboard.withdraw(0)
 
     def withdraw(self) -> None:
         """End the tries that the process has not begun. From now on, it skips them."""
-        numbers = range(self._journal.withdraw(self.next_number), self.next_number)
+        numbers = range(self._scoreboard.withdraw(self.next_number), self.next_number)
         self.endings += [(self.held.pop(number).current, REQUEUED) for number in numbers]
         self.count -= len(numbers)
         self._batches.clear()
 
     def withdraw_if_late(self) -> None:
         """Withdraw, if a job that was taken ahead has waited for too long."""
-        unclaimed = self._journal.withdraw(0)
+        unclaimed = self._scoreboard.withdraw(0)
         while self._batches and self._batches[0][1] <= unclaimed:
             self._batches.popleft()
-        if self._batches and Journal.now() >= self._batches[0][0]:
+        if self._batches and Scoreboard.now() >= self._batches[0][0]:
             self.withdraw()
             self.pace.forget()
 
     def pop_still_running(self) -> list[Try]:
         """Return the tries that have run for `START_DELAY`, each only once."""
-        now = Journal.now()
+        now = Scoreboard.now()
         tries = []
         while self._unreported and (self._unreported[0][0] <= now or self._unreported[0][1] not in self.held):
             number = self._unreported.popleft()[1]
@@ -136,4 +136,4 @@ class Holdings:
     def seconds_until_due(self) -> float:
         """Return the time until there may be tries to withdraw or to report."""
         times = [queue[0][0] for queue in (self._batches, self._unreported) if queue]
-        return min(times, default=inf) - Journal.now()
+        return min(times, default=inf) - Scoreboard.now()

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from coterie._base.borrowed import stdlib
 from coterie._base.system import templates, trees
-from coterie._coterie import Journal
+from coterie._coterie import Scoreboard
 from coterie.exceptions import WorkerDiedError
 from coterie.tasks import _child
 from coterie.tasks._holdings import ANSWER_TIMEOUT, REQUEUED, Holding, Holdings
@@ -76,10 +76,10 @@ class JobProcess:
         #: Names the globals that differ from the program's, if the process has refused to start for that.
         self.refusal = ""
         self.warnings: Sequence[str] = ()
-        self._journal = Journal()
+        self._scoreboard = Scoreboard()
         # Guards the following attributes.
         self._lock = threading.Lock()
-        self._holdings = Holdings(self._journal, plan.slots, reports_starts=store.keeps_history)
+        self._holdings = Holdings(self._scoreboard, plan.slots, reports_starts=store.keeps_history)
         # False while a job is past its time limit, and once the process has ended or was asked to.
         self._accepts_jobs = True
         self._loss: Loss | None = None
@@ -109,7 +109,7 @@ class JobProcess:
             self._stacks, their_stacks = multiprocessing.Pipe()
             with theirs, their_stacks:
                 self._process = self._start(
-                    [theirs.fileno(), their_stacks.fileno(), *self._journal.files()], template
+                    [theirs.fileno(), their_stacks.fileno(), *self._scoreboard.files()], template
                 )
             on_error.pop_all()
         self._poll = trees.waiter_for(self._connection)
@@ -153,7 +153,7 @@ class JobProcess:
     def request(self) -> Request:
         """Return the ends of the tries so far, and what the process has room for."""
         holdings = self._holdings
-        self._journal.reset()
+        self._scoreboard.reset()
         with self._lock:
             holdings.read()
             holdings.withdraw_if_late()
@@ -176,7 +176,7 @@ class JobProcess:
         if not tries:
             return
         is_ahead = len(tries) > max(self._free, self.slots - len(self._holdings.held))
-        start_by = Journal.now() + _START_TIMEOUT if is_ahead else inf
+        start_by = Scoreboard.now() + _START_TIMEOUT if is_ahead else inf
         message = encode_batch([current.attempt for current in tries], self._holdings.next_number, start_by)
         with self._lock:
             if not self._accepts_jobs:
@@ -194,17 +194,19 @@ class JobProcess:
 
     def wait(self) -> None:
         """Wait until the process rings, or something else may have changed its request."""
-        self._journal.wait(self._seconds_until_due())
+        self._scoreboard.wait(self._seconds_until_due())
 
     def await_jobs(self, taker: Taker, stopping: threading.Event) -> None:
         """Do as `wait` does, but also wait for a job that can start."""
         self._interrupt = taker.interrupt
-        self._journal.ask_for_message(True)
+        self._scoreboard.ask_for_message(True)
         try:
-            taker.await_jobs(self._seconds_until_due(), lambda: self._journal.has_rung() or stopping.is_set())
+            taker.await_jobs(
+                self._seconds_until_due(), lambda: self._scoreboard.has_rung() or stopping.is_set()
+            )
         finally:
             self._interrupt = None
-            self._journal.ask_for_message(False)
+            self._scoreboard.ask_for_message(False)
 
     def _seconds_until_due(self) -> float:
         with self._lock:
@@ -218,7 +220,7 @@ class JobProcess:
     def stop(self) -> None:
         """Let the process run the ends of its hooks, and wait for its exit. If it still has jobs, kill it."""
         with self._lock:
-            self._stop_deadline = Journal.now() + ANSWER_TIMEOUT
+            self._stop_deadline = Scoreboard.now() + ANSWER_TIMEOUT
             self._accepts_jobs = False
             is_busy = bool(self._holdings.held)
         if is_busy:
@@ -235,7 +237,7 @@ class JobProcess:
 
     def wake(self) -> None:
         """End the owner's wait."""
-        self._journal.ring()
+        self._scoreboard.ring()
         if (interrupt := self._interrupt) is not None:
             interrupt()
 
@@ -243,7 +245,7 @@ class JobProcess:
         """Let the time limit of a job end now, if it has started here."""
         with self._lock:
             self._holdings.read()
-            now = Journal.now()
+            now = Scoreboard.now()
             for holding in self._holdings.held.values():
                 if holding.current.attempt.job == job and holding.has_started and holding.deadline > now:
                     holding.deadline = now
@@ -269,7 +271,7 @@ class JobProcess:
                     break
                 with self._lock:
                     self._holdings.read()
-                if kind == "look" and self._journal.has_rung():
+                if kind == "look" and self._scoreboard.has_rung():
                     self.wake()
                 if self._has_overdue_job or not self._seconds_until_check():
                     self._check_deadlines()
@@ -304,11 +306,11 @@ class JobProcess:
 
     def _seconds_until_check(self) -> float:
         check_at = min(self._check_at, self._holdings.first_deadline + self._grace, self._stop_deadline)
-        return min(max(check_at - Journal.now(), 0), LOOK_INTERVAL)
+        return min(max(check_at - Scoreboard.now(), 0), LOOK_INTERVAL)
 
     def _check_deadlines(self) -> None:
         """Kill the process if a job has outlasted its time limit, because a thread cannot be stopped otherwise."""
-        now = Journal.now()
+        now = Scoreboard.now()
         if now >= self._stop_deadline:
             self._await_exit()
             return

@@ -1,14 +1,14 @@
-"""The messages between a worker and a job's process, the entries of their journal, and the process's end of both.
+"""The messages between a worker and a job's process, the entries of their scoreboard, and the process's end of both.
 
 The worker first sends a `StartupPlan`. Each later message is a kind and its content:
 
 - From the worker: "run" with a batch of attempts, a "reply" to each call, "cancel" with a job of a process that has
   several slots, and "stop" when no job runs and none follows.
 - From the process: "ready" with its warnings, or "not imported", "not ready" or "refused" with an `Outcome`. Then "look" if
-  the worker must read the journal now, and "stopped" at last. At any time, "call" enqueues through the worker.
+  the worker must read the scoreboard now, and "stopped" at last. At any time, "call" enqueues through the worker.
 
-The process claims each job in the journal before it begins, and then notes its stages and its end there. It rings the
-journal's bell to have those ends stored, and to take further jobs.
+The process claims each job in the scoreboard before it begins, and then notes its stages and its end there. It rings the
+scoreboard's bell to have those ends stored, and to take further jobs.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from coterie._base.system.trees import Pipe, waiter_for
-from coterie._coterie import Journal
+from coterie._coterie import Scoreboard
 from coterie.exceptions import StoppedError
 from coterie.tasks._plans import StartupPlan
 from coterie.tasks._running import Outcome, Stage, flush_streams
@@ -34,9 +34,9 @@ from coterie.tasks._store import TRIES_MAX, Attempt, JobCall
 _log = logging.getLogger("coterie.tasks")
 #: The kinds of entry: how a try ends if its process ends now, a result, and any other outcome.
 STAGE, DONE, ENDED = range(3)
-#: The most seconds between two times that the worker reads the journal, and looks for running jobs that are canceled.
+#: The most seconds between two times that the worker reads the scoreboard, and looks for running jobs that are canceled.
 LOOK_INTERVAL = 0.25
-# Seconds between two looks for room in a full journal.
+# Seconds between two looks for room in a full scoreboard.
 _ROOM_INTERVAL = 0.0002
 
 
@@ -45,7 +45,7 @@ class ClaimedJob:
     """A job that the worker can no longer withdraw."""
 
     attempt: Attempt
-    #: Its number in the journal, and when it was claimed.
+    #: Its number in the scoreboard, and when it was claimed.
     number: int
     claimed: float
 
@@ -76,10 +76,10 @@ def decode_outcome(content: bytes) -> Outcome:
 class WorkerConnection:
     """A process's connection to its worker. Any thread may send, but only one may receive or claim at a time."""
 
-    def __init__(self, pipe: Pipe, journal: Journal) -> None:
+    def __init__(self, pipe: Pipe, scoreboard: Scoreboard) -> None:
         self.pipe = pipe
         self.plan: StartupPlan = pipe.recv()
-        self._journal = journal
+        self._scoreboard = scoreboard
         self._poll = waiter_for(pipe)
         self._sending = threading.Lock()
         # Held from a call to its reply.
@@ -120,13 +120,13 @@ class WorkerConnection:
         """Send the message "ready"."""
         self.send("ready", self.plan.take_problems())
 
-    # The journal
+    # The scoreboard
 
     def claim(self) -> ClaimedJob | None:
         """Return the next queued job, if one may start."""
         while self._queued:
             fields, number, start_by = self._queued.popleft()
-            if (claimed := self._journal.claim(number)) is not None:
+            if (claimed := self._scoreboard.claim(number)) is not None:
                 job = ClaimedJob(tuple.__new__(Attempt, fields), number, claimed)
                 if claimed <= start_by:
                     return job
@@ -139,7 +139,7 @@ class WorkerConnection:
         """Note how a try ends if this process ends now."""
         limit = self.limit_of(call)
         content = _encode_stage(call.task.name, call.tries, limit, stage)
-        self._journal.write(STAGE, job.number, job.claimed, content, self._await_room)
+        self._scoreboard.write(STAGE, job.number, job.claimed, content, self._await_room)
         if limit is not None and limit < 2 * LOOK_INTERVAL:
             self.send("look", None)
 
@@ -149,11 +149,11 @@ class WorkerConnection:
             _log.warning("%s", problem)
         flush_streams()
         kind, content = (DONE, outcome.result) if outcome.result else (ENDED, pickle.dumps(tuple(outcome)))
-        self._journal.write(kind, job.number, job.claimed, content, self._await_room)
+        self._scoreboard.write(kind, job.number, job.claimed, content, self._await_room)
 
     def settle_if_low(self) -> None:
         """Have the ends stored and further jobs taken, unless many jobs are queued. This does not wait."""
-        if len(self._queued) <= self._low_water and self._journal.ring():
+        if len(self._queued) <= self._low_water and self._scoreboard.ring():
             self.send("look", None)
 
     def _await_room(self) -> None:

@@ -17,10 +17,7 @@ impl QueueMachine<'_> {
             Found::Stored(job) if job.home == Home::Failed => false,
             Found::Stored(job) => {
                 self.require_index_to_cancel(&job);
-                if !self.batch.is_running(&job) {
-                    self.cancel(&job, stops)?;
-                    true
-                } else {
+                if self.batch.is_running(&job) {
                     // Only a worker looks for the mark.
                     let can_stop =
                         stops && self.batch.read(PROFILES, job.consumer.as_bytes(), Loose).is_some();
@@ -28,6 +25,9 @@ impl QueueMachine<'_> {
                         self.mark_canceled(&job, true);
                     }
                     can_stop || self.batch.is_canceled(&job, Binding)
+                } else {
+                    self.cancel(&job, stops)?;
+                    true
                 }
             }
         };

@@ -184,6 +184,10 @@ impl WorkScheduler {
         // The jobs of a task with only one try would otherwise hold a lost job back for good.
         let is_last_try =
             |task: &str, number: u64| number >= tries_of(task) && (number > 1 || known(task).is_none());
+        let holds_last_try = || {
+            let mut held = self.held_by(&request.consumer).filter_map(|path| self.items.get(path));
+            held.any(|item| is_last_try(&item.task, item.tries.into()))
+        };
         let (mut bytes, mut has_last_try) = (0, None);
         loop {
             let open = candidates.iter_mut().filter(|candidate| candidate.obstacle(&rooms).is_none());
@@ -202,13 +206,7 @@ impl WorkScheduler {
             let tries = tries_of(candidate.task);
             // One crash must not fail two items for good.
             let is_suspect = request.isolates && item.consumer.is_some() && next_try == tries;
-            if is_suspect
-                && *has_last_try.get_or_insert_with(|| {
-                    self.held_by(&request.consumer)
-                        .filter_map(|path| self.items.get(path))
-                        .any(|item| is_last_try(&item.task, item.tries.into()))
-                })
-            {
+            if is_suspect && *has_last_try.get_or_insert_with(holds_last_try) {
                 continue;
             }
             bytes += u64::from(item.bytes);

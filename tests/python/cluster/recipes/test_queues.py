@@ -300,10 +300,11 @@ def test_a_queue_that_closes_does_not_give_back_the_item_that_get_is_returning(
         add, settle = consumer.in_progress.add, consumer._await_requests
         is_taken, is_settling = threading.Event(), threading.Event()
 
-        def add_late(*arguments):
-            is_taken.set()
-            assert is_settling.wait(30)
-            add(*arguments)
+        def add_late(claims, holder):
+            if claims:
+                is_taken.set()
+                assert is_settling.wait(30)
+            add(claims, holder)
 
         def report_and_settle():
             is_settling.set()

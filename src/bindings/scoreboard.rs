@@ -45,7 +45,7 @@ type Entry<'py> = (u32, u64, f64, f64, Bound<'py, PyBytes>);
 ///
 /// Without ``files``, this creates the worker's end. The process opens its own with the worker's ``files()``.
 #[pyclass(frozen, module = "coterie._coterie")]
-pub(super) struct Journal {
+pub(super) struct Scoreboard {
     mapping: Mapping,
     ring: ByteRing,
     sleepers: Sleepers,
@@ -54,7 +54,7 @@ pub(super) struct Journal {
     body: Mutex<Vec<u8>>,
 }
 
-impl Journal {
+impl Scoreboard {
     fn words(&self) -> &Words {
         // SAFETY: the mapping begins with a zeroed page that is accessed in no other way.
         unsafe { self.mapping.at(0).cast().as_ref() }
@@ -67,7 +67,7 @@ impl Journal {
 
 #[shielded]
 #[pymethods]
-impl Journal {
+impl Scoreboard {
     #[new]
     #[pyo3(signature = (files = None))]
     fn open(files: Option<Vec<Descriptor>>) -> PyResult<Self> {
@@ -104,7 +104,7 @@ impl Journal {
         self.words().next_job.fetch_max(end, SeqCst)
     }
 
-    /// Add an entry. As long as the journal is full, call ``await_room``.
+    /// Add an entry. As long as the scoreboard is full, call ``await_room``.
     fn write(
         &self,
         kind: u32,
@@ -186,5 +186,5 @@ fn now() -> f64 {
 }
 
 fn damaged() -> PyErr {
-    errors::internal("the journal of a job's process is damaged")
+    errors::internal("the scoreboard of a job's process is damaged")
 }
