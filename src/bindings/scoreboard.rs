@@ -162,9 +162,9 @@ impl Scoreboard {
         self.words().bell.load(SeqCst) != 0
     }
 
-    /// Forget that the bell has rung.
-    fn reset(&self) {
-        self.words().bell.store(0, SeqCst);
+    /// Forget that the bell has rung, and return whether it has.
+    fn reset(&self) -> bool {
+        self.words().bell.swap(0, SeqCst) != 0
     }
 
     /// Set what the next ``ring`` returns.

@@ -102,6 +102,9 @@ class _Child:
                 CoroutineJobs(self._loop, self._coroutines(ready)).run()
             else:
                 self._run_in_scope(*ready)
+        self._stacks.running = (
+            None  # its thread would keep the tasks' modules alive, and their files unwritten
+        )
 
     def _await_job(self) -> _ReadyJob | None:
         """Wait for a job. Meanwhile the loop runs, so that connection pools notice what their servers do."""

@@ -17,6 +17,8 @@ from coterie.tasks._tries import Try
 
 #: Seconds that a process gets to begin a job, which may need an import, and to end its hooks.
 ANSWER_TIMEOUT = 300.0
+# Seconds after which any job is withdrawn from a process that has not begun it, for example because it is frozen.
+_STUCK_DELAY = 1.0
 #: Returns a job to the queue at once, without using up a try.
 REQUEUED = Outcome("postponed")
 
@@ -35,10 +37,10 @@ class Holding:
 class Holdings:
     """One thread may use it at a time. Its times are those of `Scoreboard.now`."""
 
-    def __init__(self, scoreboard: Scoreboard, slots: int, *, reports_starts: bool) -> None:
+    def __init__(self, scoreboard: Scoreboard, pace: Pace, *, reports_starts: bool) -> None:
         self._scoreboard = scoreboard
         self._reports_starts = reports_starts
-        self.pace = Pace(slots)
+        self.pace = pace
         #: The tries by their numbers, which count from 0 in the order in which the process gets them.
         self.held: dict[int, Holding] = {}
         self.next_number = 0
@@ -50,7 +52,7 @@ class Holdings:
         self.latest_entry = -1
         #: No started try has an earlier deadline.
         self.first_deadline = inf
-        # For each batch with jobs that were taken ahead: when they are withdrawn, and the number after the last.
+        # For each batch: when its jobs are withdrawn, and the number after the last.
         self._batches = collections.deque[tuple[float, int]]()
         # When to report that each try still runs, with its number.
         self._unreported = collections.deque[tuple[float, int]]()
@@ -63,8 +65,7 @@ class Holdings:
         self.held.update(enumerate([Holding(current, deadline) for current in tries], first))
         self.next_number += len(tries)
         self.count += len(tries)
-        if is_ahead:
-            self._batches.append((now + WITHDRAWAL_DELAY, self.next_number))
+        self._batches.append((now + (WITHDRAWAL_DELAY if is_ahead else _STUCK_DELAY), self.next_number))
         if self._reports_starts:
             self._unreported += zip(itertools.repeat(now + START_DELAY), range(first, self.next_number))
 
@@ -86,10 +87,9 @@ class Holdings:
                 continue
             del held[number]
             current.seconds = seconds = written - claimed
-            if holding.has_started:
+            self.count -= not holding.has_started
+            if holding.stage != "not started":
                 samples[current.attempt.task].append(seconds)
-            else:
-                self.count -= 1
             outcome = Outcome("done", result=content) if kind == DONE else decode_outcome(content)
             self.endings.append((current, outcome))
 
@@ -110,14 +110,16 @@ class Holdings:
         self.count -= len(numbers)
         self._batches.clear()
 
-    def withdraw_if_late(self) -> None:
-        """Withdraw, if a job that was taken ahead has waited for too long."""
+    def withdraw_if_late(self) -> bool:
+        """Withdraw if a job has waited for too long, and return whether one has."""
         unclaimed = self._scoreboard.withdraw(0)
         while self._batches and self._batches[0][1] <= unclaimed:
             self._batches.popleft()
-        if self._batches and Scoreboard.now() >= self._batches[0][0]:
-            self.withdraw()
-            self.pace.forget()
+        if not self._batches or Scoreboard.now() < min(self._batches)[0]:
+            return False
+        self.withdraw()
+        self.pace.forget()
+        return True
 
     def pop_still_running(self) -> list[Try]:
         """Return the tries that have run for `START_DELAY`, each only once."""
@@ -135,5 +137,5 @@ class Holdings:
 
     def seconds_until_due(self) -> float:
         """Return the time until there may be tries to withdraw or to report."""
-        times = [queue[0][0] for queue in (self._batches, self._unreported) if queue]
+        times = [time for time, _ in (*self._batches, *itertools.islice(self._unreported, 1))]
         return min(times, default=inf) - Scoreboard.now()

@@ -74,13 +74,13 @@ class Isolation:
             return request._replace(endings=endings)
         return request._replace(endings=endings, slots=max(request.slots - len(self._runs), 0), ahead=None)
 
-    def submit(self, tries: Sequence[Try]) -> None:
+    def submit(self, tries: Sequence[Try], *, is_ahead: bool = False) -> None:
         """Pass on the tries that may share a process."""
         with self._suspects.lock:
             alone = [*filter(self._must_run_alone, tries)] if self._suspects.run_alone else []
         for current in alone:
             self._isolate(current)
-        self.process.submit([current for current in tries if current not in alone])
+        self.process.submit([current for current in tries if current not in alone], is_ahead=is_ahead)
 
     def wait(self) -> None:
         """Wait for the process, or for the end of a job that runs alone."""

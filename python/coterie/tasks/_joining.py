@@ -14,7 +14,7 @@ from coterie.tasks._tries import BATCH_BYTES_MAX, size_of
 
 #: What has become of the first ends of a request, and the jobs that it has taken.
 Answer = tuple[Sequence[EndResult], Sequence[Claim]]
-# The part of the duration of a command for which the next one waits for the processes that it has served, and
+# The part of the duration of a command for which the next one waits for the processes that have got short jobs, and
 # the most seconds.
 _LINGER = 0.4
 _LINGER_MAX = 0.01
@@ -27,8 +27,8 @@ class _Request:
     ahead: Ahead | None
     answer: Answer | BaseException | None = None
 
-    def has_jobs(self) -> bool:
-        return isinstance(self.answer, tuple) and bool(self.answer[1])
+    def has_short_jobs(self) -> bool:
+        return self.ahead is not None and isinstance(self.answer, tuple) and bool(self.answer[1])
 
 
 class Joiner:
@@ -58,7 +58,7 @@ class Joiner:
                 with self._changed:
                     self._is_sending = False
                     # Otherwise, processes with short jobs would form two groups, each of which waits for the other.
-                    self._expected = len(self._pending) + sum(each.has_jobs() for each in requests)
+                    self._expected = len(self._pending) + sum(each.has_short_jobs() for each in requests)
                     self._linger_until = (now := time.monotonic()) + min(_LINGER * (now - began), _LINGER_MAX)
                     self._changed.notify_all()
         if isinstance(request.answer, BaseException):

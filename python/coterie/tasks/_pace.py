@@ -16,10 +16,11 @@ _DURATION_MAX = 0.02
 
 
 class Pace:
-    """The recent tries of one process."""
+    """The recent tries of one process. It keeps `short_tasks` up to date, as the other processes of its queue do."""
 
-    def __init__(self, slots: int) -> None:
+    def __init__(self, slots: int, short_tasks: set[str]) -> None:
         self._slots = slots
+        self._short_tasks = short_tasks
         # The seconds of each short task.
         self._durations: dict[str, float] = {}
         #: For each task, the seconds of the tries that have ended since the latest request.
@@ -41,8 +42,10 @@ class Pace:
             mean = sum(samples) / len(samples)
             if mean > _DURATION_MAX:
                 self._durations.pop(task, None)
+                self._short_tasks.discard(task)
                 self._streak = 0
             else:
+                self._short_tasks.add(task)
                 self._durations[task] = (self._durations.get(task, mean) + mean) / 2
                 self._streak += len(samples)
         self.samples.clear()

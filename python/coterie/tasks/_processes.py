@@ -23,6 +23,7 @@ from coterie.exceptions import WorkerDiedError
 from coterie.tasks import _child
 from coterie.tasks._holdings import ANSWER_TIMEOUT, REQUEUED, Holding, Holdings
 from coterie.tasks._job_loop import Request
+from coterie.tasks._pace import Pace
 from coterie.tasks._plans import StartupPlan
 from coterie.tasks._protocol import LOOK_INTERVAL, encode_batch
 from coterie.tasks._running import Outcome, exceeded, joined_trace, outcome_of
@@ -64,7 +65,9 @@ class JobProcess:
     waits for the store. Other threads may call `stop_job`, `wake` and `kill`.
     """
 
-    def __init__(self, store: JobStore, plan: StartupPlan, template: templates.Template) -> None:
+    def __init__(
+        self, store: JobStore, plan: StartupPlan, template: templates.Template, short_tasks: set[str]
+    ) -> None:
         self._store = store
         self._plan = plan
         self.slots = plan.slots
@@ -79,12 +82,16 @@ class JobProcess:
         self._scoreboard = Scoreboard()
         # Guards the following attributes.
         self._lock = threading.Lock()
-        self._holdings = Holdings(self._scoreboard, plan.slots, reports_starts=store.keeps_history)
+        self._holdings = Holdings(
+            self._scoreboard, Pace(plan.slots, short_tasks), reports_starts=store.keeps_history
+        )
         # False while a job is past its time limit, and once the process has ended or was asked to.
         self._accepts_jobs = True
         self._loss: Loss | None = None
         # The slots for which the latest request has taken jobs.
         self._free = 0
+        # Whether the process has left its last jobs untouched, and has not rung since.
+        self._is_stuck = False
         # Ends the owner's wait for the queue.
         self._interrupt: Callable[[], object] | None = None
         # The bytes that were sent since the process was last known to have read everything, and the last batch's number.
@@ -153,13 +160,13 @@ class JobProcess:
     def request(self) -> Request:
         """Return the ends of the tries so far, and what the process has room for."""
         holdings = self._holdings
-        self._scoreboard.reset()
+        self._is_stuck &= not self._scoreboard.reset()
         with self._lock:
             holdings.read()
-            holdings.withdraw_if_late()
+            self._is_stuck |= holdings.withdraw_if_late() and not holdings.held
             endings, holdings.endings = holdings.endings, []
             left = (self._plan.max_jobs or inf) - holdings.count if self.is_alive else 0
-            room = left if self._accepts_jobs else 0
+            room = left if self._accepts_jobs and not self._is_stuck else 0
             self._free = int(max(min(self.slots - len(holdings.held), room), 0))
             ahead = holdings.pace.ahead(holdings.count_unclaimed(), room - self._free)
             return Request(
@@ -171,11 +178,11 @@ class JobProcess:
                 holdings.pop_still_running(),
             )
 
-    def submit(self, tries: Sequence[Try]) -> None:
+    def submit(self, tries: Sequence[Try], *, is_ahead: bool = False) -> None:
         """Pass some tries on without waiting for the process."""
         if not tries:
             return
-        is_ahead = len(tries) > max(self._free, self.slots - len(self._holdings.held))
+        is_ahead |= len(tries) > max(self._free, self.slots - len(self._holdings.held))
         start_by = Scoreboard.now() + _START_TIMEOUT if is_ahead else inf
         message = encode_batch([current.attempt for current in tries], self._holdings.next_number, start_by)
         with self._lock:

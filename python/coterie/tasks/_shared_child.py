@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import collections
 import contextvars
 import functools
 import inspect
@@ -18,6 +19,7 @@ from typing import Any
 
 from coterie.exceptions import StoppedError
 from coterie.tasks import _framework as framework
+from coterie.tasks._coroutine_jobs import EAGERLY
 from coterie.tasks._current import current
 from coterie.tasks._protocol import ClaimedJob, WorkerConnection
 from coterie.tasks._running import (
@@ -64,6 +66,9 @@ class SharedChild:
         # Held while jobs are claimed, and guards the number of free slots.
         self._starting = threading.Lock()
         self._free = worker.plan.slots
+        # The jobs whose asyncio tasks the loop is about to create, and whether it has been told to.
+        self._coroutines = collections.deque[tuple[ClaimedJob, JobCall, contextvars.Context]]()
+        self._is_loop_told = False
         self._replies: SimpleQueue[object] = SimpleQueue()
 
     async def serve(self, store: JobStore, context: contextvars.Context) -> None:
@@ -106,7 +111,6 @@ class SharedChild:
 
     def _fill_slots(self, freed: int = 0) -> None:
         """Start queued jobs while there are free slots."""
-        coroutines = []
         with self._starting:
             self._free += freed
             while self._free and (job := self._worker.claim()) is not None:
@@ -120,21 +124,24 @@ class SharedChild:
                 if call.task.is_coroutine:
                     call.hooks += framework.concurrent_coroutine_hooks()
                 if needs_only_loop(self._store, call):
-                    coroutines.append((self._run_in_loop(job, call), self._context.copy()))
+                    self._coroutines.append((job, call, self._context.copy()))
                 else:
                     self._threads.start(
                         functools.partial(self._run_in_thread, job, call, self._context.copy())
                     )
-        if coroutines and threading.get_ident() == self._loop_thread:
-            self._create_tasks(coroutines)
-        elif coroutines:
-            self._loop.call_soon_threadsafe(self._create_tasks, coroutines)
+        if self._coroutines and not self._is_loop_told:
+            self._is_loop_told = True
+            is_in_loop = threading.get_ident() == self._loop_thread
+            (self._loop.call_soon if is_in_loop else self._loop.call_soon_threadsafe)(self._create_tasks)
 
-    def _create_tasks(self, coroutines: list[tuple[Coroutine[Any, Any, None], contextvars.Context]]) -> None:
-        for coroutine, context in coroutines:
-            task = self._loop.create_task(coroutine, context=context)
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+    def _create_tasks(self) -> None:
+        self._is_loop_told = False
+        for _ in range(len(self._coroutines)):  # later ones wait for the next turn of the loop
+            job, call, context = self._coroutines.popleft()
+            task = self._loop.create_task(self._run_in_loop(job, call), context=context, **EAGERLY)
+            if not task.done():
+                self._tasks.add(task)
+                task.add_done_callback(self._tasks.discard)
 
     async def _run_in_loop(self, job: ClaimedJob, call: JobCall) -> None:
         attempt = job.attempt

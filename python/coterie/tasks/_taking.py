@@ -23,6 +23,8 @@ class Taker:
     def __init__(self, queue: WorkQueue) -> None:
         self.queue = queue
         self._consumer = consumer_of(queue)
+        #: The tasks whose latest jobs were short.
+        self.short_tasks: set[str] = set()
         self._joiner = Joiner(self._send)
         self._lock = threading.Lock()
         # The latest answer, if it was that no further job can start.
@@ -60,18 +62,21 @@ class Taker:
         return results, taken.claims
 
     def take_next(self) -> Sequence[Claim] | None:
-        """Wait at a member for a short time, and take the next job with the write that enqueues it.
+        """Wait at a member for a short time, and take a short job ahead with the write that enqueues it.
 
         Return None at once unless this is the only such thread, and another one watches for jobs that come in other ways.
         """
         consumer = self._consumer
         is_durable = consumer.machine.is_on_members and not consumer.context.capabilities.is_in_memory
+        tasks = sorted(self.short_tasks.copy())
         with self._lock:
-            if self._is_waiting or not (self._watching and is_durable and consumer.lease.valid_id()):
+            if self._is_waiting or not (
+                self._watching and tasks and is_durable and consumer.lease.valid_id()
+            ):
                 return None
             self._is_waiting = True
         try:
-            taken = consumer.take_next(self)
+            taken = consumer.take_next(Ahead(1, 1, [(task, 1) for task in tasks]), self)
         except OUTAGES:  # the next request for a job reports it
             return None
         finally:

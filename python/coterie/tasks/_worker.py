@@ -25,7 +25,7 @@ from coterie.exceptions import ConfigError, CoterieError, StoppedError, TaskErro
 from coterie.tasks._bursts import Burst
 from coterie.tasks._counts import log_jobs_left
 from coterie.tasks._isolation import Isolation, Suspects
-from coterie.tasks._job_loop import JobRunner, LocalRunner, Request, run_jobs
+from coterie.tasks._job_loop import LocalRunner, Request, run_jobs
 from coterie.tasks._plans import StartupPlan
 from coterie.tasks._processes import JobProcess, new_template
 from coterie.tasks._protocol import LOOK_INTERVAL
@@ -328,14 +328,14 @@ class Worker:
             process = (
                 SimulatedJobProcess(source.store, plan)
                 if self._is_simulated
-                else JobProcess(source.store, plan, self._template)
+                else JobProcess(source.store, plan, self._template, source.settler.taker.short_tasks)
             )
             self._processes.add(process)
         return process
 
     def _consume(self, source: _Source, process: _Process, isolation: Isolation | None) -> bool:
         """Run jobs in a process. Return whether another process should take its place."""
-        runner: JobRunner
+        runner: LocalRunner | JobProcess | Isolation
         if not isinstance(process, JobProcess):
             runner = LocalRunner(source.settler, process.run, self._options.max_jobs)
         elif isolation is None:
@@ -354,8 +354,10 @@ class Worker:
             if is_idle and self._burst is not None:
                 with self._burst.idling():
                     process.await_jobs(taker, self._stopping)
-            elif is_idle and not self._is_simulated and (claims := taker.take_next()) is not None:
-                runner.submit(source.settler.begin(claims))
+            elif (
+                is_idle and not isinstance(runner, LocalRunner) and (claims := taker.take_next()) is not None
+            ):
+                runner.submit(source.settler.begin(claims), is_ahead=True)
                 taker.pass_on(is_needed=bool(claims))
             else:
                 process.await_jobs(taker, self._stopping)

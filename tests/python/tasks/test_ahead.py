@@ -49,7 +49,7 @@ def headers(shop):
 
 
 def test_the_pace_follows_the_durations():
-    pace = Pace(slots=1)
+    pace = Pace(1, set())
     assert pace.ahead(0, 1000) is None
     pace.samples.update(quick=[20e-6] * 3, slow=[1.0])
     assert pace.ahead(0, 1000) is None  # a long job came last
@@ -253,6 +253,8 @@ def start_idle_worker(shop, *options):
 
 def starts_with_its_enqueue(shop, work):
     """Return whether a new job is running by the time that its enqueue is answered, and is taken ahead."""
+    work.enqueue("short").result(timeout=TIMEOUT)
+    time.sleep(0.05)
     (shop.directory / "go").unlink(missing_ok=True)
     job = work.enqueue("long")
     header = headers(shop)[job.id]
@@ -287,3 +289,40 @@ def test_an_idle_worker_also_starts_the_jobs_that_it_cannot_take_ahead(shop):
     ]
     eventually(lambda: [(job.status(), job.info().tries) for job in jobs] == [("running", 1)] * 3)
     assert headers(shop)[jobs[0].id]["tries"] == 1
+
+
+@pytest.mark.slow
+def test_an_idle_process_takes_the_job_of_a_long_task_singly(shop):
+    start_idle_worker(shop)
+    work = shop.tasks.task(lambda _: None, name="work")
+    for _ in range(3):
+        (shop.directory / "go").unlink(missing_ok=True)
+        job = work.enqueue("long")
+        eventually(lambda: job.status() == "running")  # noqa: B023 - it is called at once
+        assert headers(shop)[job.id]["tries"] == 1
+        time.sleep(0.05)
+        (shop.directory / "go").touch()
+        job.result(timeout=TIMEOUT)
+
+
+@pytest.mark.slow
+@pytest.mark.unix("signals")
+def test_a_frozen_idle_process_keeps_no_job_and_takes_jobs_again_when_it_thaws(shop):
+    shop.write("""
+        tasks.around_process(lambda: note(os.getpid()))
+        tasks.task(lambda: time.sleep(0.05) or os.getpid(), name="pid", tries=1)
+    """)
+    shop.start("--concurrency=2")
+    eventually(lambda: len(shop.read().split()) == 2)
+    frozen, other = map(int, shop.read().split())
+
+    def processes():
+        return {job.result(timeout=TIMEOUT) for job in [shop.enqueue("pid") for _ in range(4)]}
+
+    eventually(lambda: len(processes()) == 2)
+    os.kill(frozen, signal.SIGSTOP)
+    try:
+        assert processes() == {other}
+    finally:
+        os.kill(frozen, signal.SIGCONT)
+    eventually(lambda: frozen in processes())

@@ -205,3 +205,18 @@ def test_coroutines_that_follow_each_other_leave_nothing_to_the_next(shop):
     [failure] = shop.tasks.failures()
     assert (failure.args, failure.reason) == (["exit"], "SystemExit: 3")
     assert len({tuple(job.result(timeout=0)) for job in jobs if job.id != failure.id}) == 1
+
+
+@pytest.mark.parametrize("options", [[], ["--processes=1"]])
+@pytest.mark.parametrize("kind", ["def", "async def"])
+def test_a_process_that_ends_writes_out_the_files_of_its_modules(shop, options, kind):
+    shop.write(f"""
+        file = open("notes", "a")
+
+        @tasks.task
+        {kind} write():
+            file.write("written")
+    """)
+    shop.enqueue("write")
+    shop.burst("--concurrency=2", *options)
+    assert shop.read() == "written"

@@ -228,8 +228,7 @@ impl World {
         let taken_at = ends.iter().map(|end| end.revision).max().unwrap_or(0);
         self.clients.copied_from = self.clients.copied_from.max(taken_at);
         let ahead = (self.has_faults && self.setup.seed % 4 == 3).then(|| worker.ahead());
-        let waits = ahead.is_some() && ends.is_empty() && most == 1;
-        let take = (most > 0).then(|| Take { ahead, waits, ..worker.take(most) });
+        let take = (most > 0).then(|| Take { ahead, ..worker.take(most) });
         for _ in 0..COMMANDS_MAX {
             let action = QueueAction::Settle { ends: ends.clone(), take: take.clone() };
             let reply = self.send(client, action).expect("it is never refused");
@@ -251,7 +250,7 @@ impl World {
                 worker: worker.clone(),
                 revision,
                 started,
-                is_ahead: waits || at >= most,
+                is_ahead: at >= most,
             });
             let (tries, is_current): (Vec<_>, _) = (tries.collect(), self.clients.was_current);
             for taken in &tries {

@@ -46,7 +46,8 @@ impl QueueMachine<'_> {
         if !self.batch.changes.refunds.is_empty() {
             return Ok(());
         }
-        let mut ahead = take.ahead.clone().filter(|_| self.has_room_ahead(take)).unwrap_or_default();
+        let has_lease = !take.consumer.is_empty() && !self.batch.bounds.refuses_puts;
+        let mut ahead = take.ahead.clone().filter(|_| has_lease).unwrap_or_default();
         let wanted = take.most.saturating_add(ahead.jobs_max()).min(BATCH_ITEMS_MAX);
         if wanted == 0 {
             return Ok(());
@@ -76,10 +77,9 @@ impl QueueMachine<'_> {
             for (path, item) in &chosen {
                 self.begin_step(0)?;
                 let job = self.batch.live_job(keys::name_of(path), Binding);
-                let is_extra = offer.taken.len() as u64 >= take.most;
-                let is_ahead = is_extra || take.waits;
+                let is_ahead = offer.taken.len() as u64 >= take.most;
                 if let Some((job, item)) = job.as_ref().zip(*item).filter(|_| is_ahead)
-                    && !(self.may_take_ahead(take, job, item) && (!is_extra || ahead.spend(&job.task)))
+                    && !(self.may_take_ahead(job, item) && ahead.spend(&job.task))
                 {
                     return Ok(());
                 }
@@ -185,18 +185,13 @@ impl QueueMachine<'_> {
     }
 
     /// Returns whether a job may be taken without counting a try.
-    fn may_take_ahead(&self, take: &Take, job: &Job, chosen: &ChosenItem) -> bool {
+    fn may_take_ahead(&self, job: &Job, chosen: &ChosenItem) -> bool {
         // After a loss, the job still names its consumer. So one that kills machines runs out of tries.
         let is_first_try =
             job.tries == 0 && (job.consumer.is_empty() || queue_mutant!(self, LostJobIsTakenAhead));
         let is_limited = chosen.line.is_some() || chosen.has_concurrency || chosen.rate.is_some();
-        let is_free = !job.task.is_empty() && !is_limited && job.rules.expires.is_none();
-        is_first_try && chosen.tries > 1 && is_free && self.has_room_ahead(take)
-    }
-
-    /// Returns whether a consumer can hold jobs that it does not run, and the store can afford to start more than it must.
-    fn has_room_ahead(&self, take: &Take) -> bool {
-        !take.consumer.is_empty() && !self.batch.bounds.refuses_puts && !self.is_short_of_room()
+        let is_free = !is_limited && job.rules.expires.is_none();
+        is_first_try && chosen.tries > 1 && is_free && !self.is_short_of_room()
     }
 
     /// Takes a job that was chosen, or fails it if it has no tries left. Returns nothing if it is not to run after all.

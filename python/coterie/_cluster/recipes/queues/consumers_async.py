@@ -226,10 +226,10 @@ class QueueConsumer(Uncopied):
             if taken.claims or taken.lull is not None:
                 return taken
 
-    async def take_next(self, holder: object) -> Taken | None:
-        """Let a member hold a request for one job until one is enqueued. Return None if none was, for a short time."""
+    async def take_next(self, ahead: Ahead, holder: object) -> Taken | None:
+        """Let a member hold a request for jobs until one is enqueued. Return None if none was, for a short time."""
         consumer = await self.join()
-        take = self._new_take(consumer, 1)._replace(waits=True)
+        take = self._new_take(consumer, 0)._replace(ahead=ahead, waits=True)
         reply, taken = await self._request((), take, holder)
         return None if reply.offer is None else taken
 

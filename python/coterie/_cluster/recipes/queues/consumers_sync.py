@@ -225,10 +225,10 @@ class QueueConsumer(Uncopied):
             if taken.claims or taken.lull is not None:
                 return taken
 
-    def take_next(self, holder: object) -> Taken | None:
-        """Let a member hold a request for one job until one is enqueued. Return None if none was, for a short time."""
+    def take_next(self, ahead: Ahead, holder: object) -> Taken | None:
+        """Let a member hold a request for jobs until one is enqueued. Return None if none was, for a short time."""
         consumer = self.join()
-        take = self._new_take(consumer, 1)._replace(waits=True)
+        take = self._new_take(consumer, 0)._replace(ahead=ahead, waits=True)
         reply, taken = self._request((), take, holder)
         return None if reply.offer is None else taken
 
