@@ -41,6 +41,8 @@ OURS = {
     "eight processes": ("with_coterie", "coterie worker with_coterie --concurrency {slots}"),
 }
 CONTESTANTS = PEERS | OURS
+#: A peer that would take long with so many slots gets only this part of the jobs.
+SHARES = {("gylo", 8): 20, ("streaq", 8): 10, ("streaq", 256): 10, ("pgqueuer", 8): 3, ("ardiq", 8): 3}
 #: The title of each row, its measurement, and our contestant.
 ROWS = [
     ("enqueue, 1,000 jobs in a call", "enqueue", "one process"),
@@ -61,11 +63,12 @@ def main() -> None:
     rates: dict[tuple[str, str], list[float]] = defaultdict(list)
     for _ in range(options.rounds):
         for name in [*peers, *OURS]:
-            # With few slots, gylo polls, and would take minutes.
-            enqueued, few, _ = run_backlog(name, options.jobs // (10 if name == "gylo" else 1), 8)
+            enqueued, few, _ = run_backlog(name, options.jobs // SHARES.get((name, 8), 1), 8)
             measured = {"enqueue": enqueued, "few": few}
             if name != "eight processes":
-                measured["enqueue"], measured["many"], measured["cpu"] = run_backlog(name, options.jobs, 256)
+                measured["enqueue"], measured["many"], measured["cpu"] = run_backlog(
+                    name, options.jobs // SHARES.get((name, 256), 1), 256
+                )
             for kind, rate in measured.items():
                 rates[kind, name].append(rate)
     for title, kind, ours in ROWS:

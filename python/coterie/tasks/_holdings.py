@@ -63,6 +63,7 @@ class Holdings:
         deadline = now + ANSWER_TIMEOUT
         first = self.next_number
         self.held.update(enumerate([Holding(current, deadline) for current in tries], first))
+        self.pace.note_batch(len(self.held))
         self.next_number += len(tries)
         self.count += len(tries)
         self._batches.append((now + (WITHDRAWAL_DELAY if is_ahead else _STUCK_DELAY), self.next_number))

@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from itertools import islice
 
 from coterie._cluster.recipes.queues.items import Claim
 from coterie._cluster.recipes.queues.messages import Ahead, EndResult, TryEnd
@@ -27,8 +28,14 @@ class _Request:
     ahead: Ahead | None
     answer: Answer | BaseException | None = None
 
+    def count_ahead(self) -> int:
+        """Return the most jobs that it may get ahead."""
+        if self.ahead is None:
+            return 0
+        return min(self.ahead.most, self.ahead.time // max(min(cost for _, cost in self.ahead.durations), 1))
+
     def has_short_jobs(self) -> bool:
-        return self.ahead is not None and isinstance(self.answer, tuple) and bool(self.answer[1])
+        return self.count_ahead() > 1 and isinstance(self.answer, tuple) and bool(self.answer[1])
 
 
 class Joiner:
@@ -86,11 +93,16 @@ class Joiner:
         return max(self._linger_until - time.monotonic(), 0) if len(self._pending) < self._expected else 0
 
     def _send_together(self, requests: list[_Request]) -> None:
-        # The jobs that are taken ahead come last, and are for one process.
-        requests.sort(key=lambda request: request.ahead is not None)
         ends = [end for request in requests for end in request.ends]
-        results, claims = self._send(ends, sum(request.most for request in requests), requests[-1].ahead)
+        most = sum(request.most for request in requests)
+        ahead = None
+        if wishes := [request.ahead for request in requests if request.ahead is not None]:
+            count = sum(request.count_ahead() for request in requests)
+            ahead = Ahead(count, sum(wish.time for wish in wishes), wishes[0].durations)
+        results, claims = self._send(ends, most, ahead)
+        # The jobs for free slots come first.
+        for_slots, extra = iter(claims[:most]), iter(claims[most:])
+        answers = iter(results)
         for request in requests:
-            count = len(claims) if request is requests[-1] else request.most
-            request.answer = results[: len(request.ends)], claims[:count]
-            results, claims = results[len(request.ends) :], claims[count:]
+            own = [*islice(for_slots, request.most), *islice(extra, request.count_ahead())]
+            request.answer = [*islice(answers, len(request.ends))], own

@@ -101,7 +101,8 @@ class WorkerConnection:
         if kind == "run":
             attempts, first, start_by = content
             self._queued.extend([*zip(attempts, itertools.count(first), itertools.repeat(start_by))])
-            self._low_water = len(self._queued) // 4 + 1
+            # A process with several slots is usually the only one, so nothing else keeps the store busy meanwhile.
+            self._low_water = len(self._queued) // (4 if self.plan.slots == 1 else 1) + 1
         return kind, content
 
     def receive_reply(self) -> object:

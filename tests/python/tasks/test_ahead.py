@@ -50,17 +50,20 @@ def headers(shop):
 
 def test_the_pace_follows_the_durations():
     pace = Pace(1, set())
-    assert pace.ahead(0, 1000) is None
-    pace.samples.update(quick=[20e-6] * 3, slow=[1.0])
-    assert pace.ahead(0, 1000) is None  # a long job came last
-    pace.samples.update(quick=[20e-6] * 100)
-    assert pace.ahead(50, 1000) == (150, 9000, [("quick", 20)])
-    assert pace.ahead(0, 1000) is None  # nothing has ended since
-    pace.samples.update(quick=[20e-6])
-    assert pace.ahead(0, 7).most == 7
+
+    def ahead(queued=0, most=1000, **samples):
+        pace.samples.update(samples)
+        return pace.ahead(queued, most)
+
+    assert (ahead(), ahead(slow=[1.0])) == (None, None)
+    assert ahead(quick=[20e-6]) == (2, 10_000, [("quick", 20)])
+    pace.note_batch(100)
+    assert ahead(50, quick=[20e-6]) == (150, 9000, [("quick", 20)])
+    assert ahead() is None  # nothing has ended since
+    assert ahead(most=7, quick=[20e-6]).most == 7
     pace.forget()
-    pace.samples.update(quick=[20e-6])
-    assert pace.ahead(0, 1000).most == 2
+    assert ahead(medium=[0.015]) == (2, 15_000, [("medium", 15_000)])
+    assert ahead(1, medium=[0.015]) is None
 
 
 @pytest.mark.slow

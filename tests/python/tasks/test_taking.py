@@ -138,13 +138,15 @@ def test_requests_that_come_during_a_command_share_the_next_one():
     def exchange(job, most, ahead=None):
         return threads.submit(joiner.exchange, [TryEnd(job, 1, 1, 1, Consumed())], most, ahead)
 
-    sent, joiner, ahead = [], Joiner(send), Ahead(2, 100, [])
+    sent, joiner, ahead = [], Joiner(send), Ahead(2, 100, [("work", 10)])
     with ThreadPoolExecutor(3) as threads:
         first = exchange("a", 0)
         eventually(lambda: sent)
-        answers = [future.result(TIMEOUT) for future in [exchange("b", 1, ahead), exchange("c", 1), first]]
-    assert sent == [(["a"], 0, None), (["c", "b"], 2, ahead)]
-    assert answers == [(["stored"], [1, 2, 3]), (["stored"], [0]), (["stored"], [])]
+        second = exchange("b", 1, ahead)
+        eventually(lambda: joiner._pending)
+        answers = [future.result(TIMEOUT) for future in [second, exchange("c", 1), first]]
+    assert sent == [(["a"], 0, None), (["b", "c"], 2, ahead)]
+    assert answers == [(["stored"], [0, 2, 3]), (["stored"], [1]), (["stored"], [])]
 
 
 @pytest.mark.ci
