@@ -24,4 +24,5 @@ async def fill(count: int) -> None:
 
 if __name__ == "__main__":
     options = f"worker --app with_gylo:app --processes 1 --concurrency {jobs.SLOTS}".split()
-    os.execve(PROGRAM, [PROGRAM, *options], os.environ | {"VIRTUAL_ENV": sys.prefix})
+    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"  # where it looks for Python
+    os.execve(PROGRAM, [PROGRAM, *options], os.environ | {"PATH": path})
