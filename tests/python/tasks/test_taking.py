@@ -18,10 +18,12 @@ pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:This process:
 
 WAITING_TASK = """
     import threading
+    import time
 
     @tasks.task
     def wait(name):
         note(name)
+        time.sleep(0.05)  # The jobs of a shorter task may be taken ahead.
         wait_for(name)
         return os.getpid(), threading.current_thread() is threading.main_thread()
 """
