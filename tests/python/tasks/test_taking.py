@@ -11,6 +11,7 @@ import coterie
 from coterie._cluster.recipes.queues.messages import Ahead, Consumed, TryEnd
 from coterie.tasks import Tasks
 from coterie.tasks._joining import Joiner
+from support.programs import read_program
 from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
 from support.waiting import TIMEOUT, eventually
 
@@ -179,30 +180,7 @@ def test_each_process_is_a_child_of_its_worker_that_imports_the_module_itself(
 
 @pytest.mark.ci
 def test_coroutines_that_follow_each_other_leave_nothing_to_the_next(shop):
-    shop.write("""
-        import contextvars, signal
-        variable = contextvars.ContextVar("variable", default=None)
-
-        @tasks.task(tries=2)
-        async def work(way):
-            seen = variable.get()
-            variable.set(way)
-            if way == "cancel others":
-                for task in asyncio.all_tasks() - {asyncio.current_task()}:
-                    task.cancel()
-                await asyncio.sleep(0)
-            elif way == "cancel itself":
-                asyncio.current_task().cancel()
-            elif way == "stop":
-                asyncio.get_running_loop().stop()
-                await asyncio.sleep(0.01)
-            elif way == "exit":
-                await asyncio.gather(leave(), asyncio.sleep(0.05))
-            return [seen, os.getpid()]
-
-        async def leave():
-            sys.exit(3)
-    """)
+    shop.write_module(read_program(__file__, "shop_with_unruly_coroutines.py"))
     ways = ["plain", "cancel others", "plain", "cancel itself", "plain", "stop", "plain", "exit", "plain"]
     jobs = [shop.enqueue("work", way) for way in ways]
     shop.burst()
