@@ -74,7 +74,10 @@ pub(super) fn module() -> (&'static str, String) {
 }
 
 fn class_of(class: &PythonClass) -> String {
-    let docs = wrapped(class.docs.trim(), "    ", 6);
+    let mut docs = wrapped(class.docs.trim(), "    ", 6);
+    if docs.contains('\n') {
+        docs += "\n    ";
+    }
     let mut text = format!("\n\nclass {}(NamedTuple):\n    \"\"\"{}\"\"\"\n", class.name, docs.trim_start());
     text += if class.fields.is_empty() { "" } else { "\n" };
     // Fields without a default must come first.

@@ -83,7 +83,7 @@ class Take(NamedTuple):
     #: The jobs that it wants after the first `most`, although it cannot start them yet.
     ahead: Ahead | None = None
     #: Whether a member may hold the command back until a job is enqueued, or else answer it without an offer. The
-    #: consumer may have stopped by then, so all its jobs are taken ahead.
+    #: consumer may have stopped by then, so it should take jobs only ahead.
     waits: bool = False
 
 
