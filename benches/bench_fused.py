@@ -1,8 +1,8 @@
-"""Compares whole array programs with JAX's compiler, Dask and NumPy, on all CPUs.
+"""Compares whole array programs with JAX's compiler, Dask, dask-array and NumPy, on all CPUs.
 
     python benches/bench_fused.py [WORD…]
 
-JAX's time leaves out its compilation and the copy of its inputs. Coterie's and Dask's include building the expression.
+JAX's time leaves out its compilation and the copy of its inputs. The other times include building the expression.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from timeit import timeit
 from typing import Any
 
 import dask.array
+import dask_array
 import figures
 import jax
 import numpy as np
@@ -113,11 +114,13 @@ def contestants(program: Callable[..., Any], inputs: list[np.ndarray]) -> dict[s
     compiled = jax.jit(partial(program, jax.numpy))
     of_jax = [jax.device_put(x) for x in inputs]
     of_dask = [dask.array.from_array(x, chunks_of(x), name=False) for x in inputs]
+    of_dask_array = [dask_array.from_array(x, chunks_of(x), name=False) for x in inputs]
     ours = [da.from_array(x, chunks_of(x)) for x in inputs]
     return {
         "Coterie": lambda: program(da, *ours).compute(),
         "JAX": lambda: compiled(*of_jax).block_until_ready(),
         "Dask": lambda: program(dask.array, *of_dask).compute(),
+        "dask-array": lambda: program(dask_array, *of_dask_array).compute(),
         "NumPy": lambda: program(np, *inputs),
     }
 
@@ -135,8 +138,9 @@ def compare(name: str) -> float:
     times = dict(zip(runs, np.transpose(rounds), strict=True))
     ours = times.pop("Coterie")
     fastest = min(times.values(), key=median)
-    figures.record(f"{name}, {dtype}", "the fastest of JAX, Dask and NumPy", "s", theirs=fastest, ours=ours)
-    speedups = "".join(f"{peer:>8}{median(theirs / ours):6.2f}" for peer, theirs in times.items())
+    peer = "the fastest of JAX, Dask, dask-array and NumPy"
+    figures.record(f"{name}, {dtype}", peer, "s", theirs=fastest, ours=ours)
+    speedups = "".join(f"{peer:>12}{median(theirs / ours):6.2f}" for peer, theirs in times.items())
     print(f"{name:24}{median(ours) * 1000:6.0f} ms{speedups}", flush=True)
     return median(fastest / ours)
 
