@@ -17,7 +17,7 @@ from typing import Any
 import coterie
 from coterie._cluster.recipes.queues.messages import Consumed
 from coterie.tasks import Tasks
-from coterie.tasks._taking import Taker
+from coterie.tasks._worker.taking import Taker
 
 TAKES = 2000
 LIMITS: dict[str, dict[str, Any]] = {

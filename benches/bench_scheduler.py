@@ -24,7 +24,7 @@ import psutil
 import coterie
 from coterie._cluster.recipes.queues.messages import Consumed
 from coterie.tasks import Tasks
-from coterie.tasks._taking import Taker
+from coterie.tasks._worker.taking import Taker
 
 LINE_LENGTH = 10
 TAKES = 200

@@ -19,14 +19,14 @@ OPTIONAL = (
     "coterie.limits",
     "coterie.array",
     "coterie.ml",
+    "coterie._base.borrowed.netcdf_chunks",
     "coterie.bag._unfused",
     "coterie.balance.httpx",
     "coterie.balance.requests",
     "coterie._distributed.dask",
     "coterie._distributed.ray",
     "coterie._cluster.backends.zookeeper.session",
-    "coterie.tasks._django",
-    "coterie.tasks._tracing",
+    "coterie.tasks._program.tracing",
 )
 # Some of its modules are for one system. The others import those that they need.
 SYSTEM = "coterie._base.system."

@@ -1,8 +1,9 @@
 """Compare the client for threads with the code generated from the one for event loops; --write updates it.
 
 The two clients differ only in how they wait, so each `NAME_sync.py` is generated
-from `NAME_async.py` beside it. The real differences are in `_cluster/client`: `threads` replaces `tasks`,
-and `cores` replaces `loops`. Other prose stays as it is, so word it for both clients, or add it to `PROSE`.
+from `NAME_async.py` beside it. The real differences are in `_cluster/client`: `thread_primitives` replaces
+`asyncio_primitives`, and `cores` replaces `asyncio_cores`. Other prose stays as it is, so word it for both clients,
+or add it to `PROSE`.
 """
 
 import argparse
@@ -35,8 +36,8 @@ RULES = [
     # In the client for threads, keys are also a mapping.
     (r"keyvalue_async import KeyValue", "mapping import KeyValue"),
     (r"(?<=[.`])(\w+)_async\b", r"\1_sync"),
-    (r"client\.tasks", "client.threads"),
-    (r"client\.loops", "client.cores"),
+    (r"client\.asyncio_primitives", "client.thread_primitives"),
+    (r"client\.asyncio_cores", "client.cores"),
     (r"\bTasks(?=[(,\n])", "Threads"),
     (r"\bAwaitable\[(\w+)\]", r"\1"),
     (r'@public\("coterie\.aio"\)\n(?=class KeyValue\b)', ""),

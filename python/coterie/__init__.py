@@ -55,7 +55,8 @@ For all parts
 #
 #   __main__
 #   _cli  _xarray  ml                                             the commands; entry points; estimators on arrays
-#   aio  array  bag  client  django  joblib  limits  metrics  tasks  testing  textbook
+#   django
+#   aio  array  bag  client  joblib  limits  metrics  tasks  testing  textbook
 #   _distributed                                                  where work runs; graphs on Dask and Ray
 #   _cluster  _pool  check  sim
 #   _serialization                                                what a worker has of the program, and what it is sent

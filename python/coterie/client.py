@@ -62,7 +62,7 @@ if TYPE_CHECKING:
         WorkQueue,
     )
     from coterie._cluster.recipes.objects.methods import reads
-    from coterie._cluster.recipes.rates import RateDecision
+    from coterie._cluster.recipes.rate_limits.rates import RateDecision
 
 __all__ = [
     "Client",
@@ -109,7 +109,7 @@ __getattr__ = import_on_use(
     | dict.fromkeys(_VALUES, "coterie._cluster.client.values")
     | {
         "Client": "coterie._cluster.connect.client_sync",  # without the recipes
-        "RateDecision": "coterie._cluster.recipes.rates",
+        "RateDecision": "coterie._cluster.recipes.rate_limits.rates",
         "Rights": "coterie._cluster.client.rules",
         "Steps": "coterie._cluster.client.steps",
         "reads": "coterie._cluster.recipes.objects.methods",

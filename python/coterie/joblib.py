@@ -41,14 +41,14 @@ from coterie._base.system import refuse_on_windows
 from coterie._base.warning import warn_caller
 from coterie._distributed import choice
 from coterie._pool import cpus
-from coterie._pool.copies import Key, SharedCopies
 from coterie._pool.executor import as_in_futures
 from coterie._pool.functions import Dumper
 from coterie._pool.mapped_files import find_file
-from coterie._pool.options import LOKY, Peer
+from coterie._pool.options import LOKY, Conventions
 from coterie._pool.pool import Pool, runtime_of
 from coterie._pool.results import AsyncResult
-from coterie._pool.reusable import Settings, Workers, idle
+from coterie._pool.reusable import WorkerOptions, Workers, idle
+from coterie._pool.shared_copies import Key, SharedCopies
 from coterie._serialization.namespaces import WorkerNamespace
 from coterie._serialization.pickler import Pickler
 from coterie._serialization.reducing import Reduced, Reducers, UnpickledAsCall
@@ -59,7 +59,7 @@ from coterie.exceptions import ConfigError, StoppedError, WorkerDiedError
 
 if TYPE_CHECKING:
     from coterie._distributed.pool_core import Pickle
-    from coterie._pool.copies import Array
+    from coterie._pool.shared_copies import Array
 
 __all__ = ["CoterieBackend", "register"]
 
@@ -215,7 +215,7 @@ class _MemmappedCall:
 class _ClusterPool(Pool):
     """The pool of a joblib call on a cluster."""
 
-    _peer = Peer(call=LOKY.call, inherits_state=True)
+    _conventions = Conventions(call=LOKY.call, inherits_state=True)
 
 
 class _SentOnce:
@@ -365,7 +365,7 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             return self.effective_n_jobs(asked)
         # These are the variables that joblib sets in loky's workers.
         environment = self._prepare_worker_env(n_jobs)
-        wanted = Settings(
+        wanted = WorkerOptions(
             n_jobs,
             threads,
             initializer,

@@ -15,16 +15,14 @@ import limits.aio.storage
 import limits.storage
 
 from coterie._cluster.connect import client_async, client_sync
-from coterie._cluster.recipes import rate_storage_async, rate_storage_sync
+from coterie._cluster.recipes.rate_limits import storage_async, storage_sync
 
 __all__ = ["AsyncCoterieStorage", "CoterieStorage"]
 
 _SCHEMES = ["coterie", *(f"coterie+{scheme}" for scheme in ("local", "memory", "etcd", "etcds"))]
 
 
-class CoterieStorage(
-    rate_storage_sync.RateStorage, limits.storage.Storage, limits.storage.MovingWindowSupport
-):
+class CoterieStorage(storage_sync.RateStorage, limits.storage.Storage, limits.storage.MovingWindowSupport):
     """The storage for threads. Its attribute `storage` is its client.
 
     Parameters
@@ -61,7 +59,7 @@ class CoterieStorage(
 
 
 class AsyncCoterieStorage(
-    rate_storage_async.RateStorage, limits.aio.storage.Storage, limits.aio.storage.MovingWindowSupport
+    storage_async.RateStorage, limits.aio.storage.Storage, limits.aio.storage.MovingWindowSupport
 ):
     """The storage for one event loop. The parameters are those of `CoterieStorage`.
 

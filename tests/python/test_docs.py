@@ -22,9 +22,9 @@ OPTIONAL = (
     "coterie._distributed.ray",
     "coterie._distributed.ray_objects",
     "coterie._cluster.backends.zookeeper.session",
-    "coterie.tasks._django",
-    "coterie.tasks._django_tests",
-    "coterie.tasks._django_holds",
+    "coterie.django._tasks",
+    "coterie.django._test_runner",
+    "coterie.django._holds",
 )
 FENCE = re.compile(r"^```.*?^```$", flags=re.MULTILINE | re.DOTALL)
 MENTION_OF_REFERENCE = re.compile(

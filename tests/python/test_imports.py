@@ -130,6 +130,21 @@ def test_the_guard_sees_constant_names() -> None:
     assert list(hidden_imports(ast.parse(source))) == ["import_module(NAME)", "importlib.import_module('b')"]
 
 
+@pytest.mark.slow
+@pytest.mark.ci
+def test_each_directory_of_tasks_imports_only_from_those_below_it(imports) -> None:
+    rows = rows_of("".join(re.findall(r"(?m)^#   _.*\n", MODULES["coterie.tasks"].read_text("utf-8"))))
+    assert set(rows) == {path.parent.name for path in SOURCES.glob("tasks/*/__init__.py")}
+    upwards = [
+        f"{module} imports {other}"
+        for module, others in imports.items()
+        for other in sorted(others)
+        if (own := entry_of(module, "coterie.tasks"))
+        and rows.get(entry_of(other, "coterie.tasks"), len(rows)) < rows.get(own, len(rows))
+    ]
+    assert not upwards
+
+
 def layer_of(module: str) -> str | None:
     return "__init__" if module == "coterie.array" else entry_of(module, "coterie.array")
 
@@ -234,10 +249,10 @@ INSPECTORS = {
     ),
     "joblib.py": ("frames", "An installed package that uses the backend counts as the program."),
     "sim/_world.py": ("source", "Reads a literal that is typed into the player."),
-    "tasks/_api.py": ("frames", "Workers import the module that has created the tasks."),
-    "tasks/_cells.py": ("frames", "A cell that runs again replaces its tasks."),
-    "tasks/_exceptions.py": ("frames", "Builds a traceback for log handlers."),
-    "tasks/_stacks.py": ("frames", "Shows where a job was when its time ran out."),
+    "tasks/_program/api.py": ("frames", "Workers import the module that has created the tasks."),
+    "tasks/_program/cells.py": ("frames", "A cell that runs again replaces its tasks."),
+    "tasks/_process/exceptions.py": ("frames", "Builds a traceback for log handlers."),
+    "tasks/_process/stacks.py": ("frames", "Shows where a job was when its time ran out."),
     "testing/_actors/instrumentation/accesses.py": ("source", "Finds the objects that a statement uses."),
     "testing/_actors/instrumentation/effects.py": ("source", "Finds the statements that have effects."),
     "testing/_actors/instrumentation/inner_points.py": (

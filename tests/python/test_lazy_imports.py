@@ -80,7 +80,7 @@ def matching(modules: set[str], parts: str) -> list[str]:
 
 
 RECIPES = ".objects .caches.results .pickling .recipes.transactions .services_ .barriers_ .mirrors_"
-WORKER = "tasks._worker tasks._draining tasks._planning s_async _serialization coterie._pool cloudpickle"
+WORKER = "tasks._worker tasks._testing s_async _serialization coterie._pool cloudpickle"
 
 
 def test_a_script_that_writes_a_key_imports_no_recipe(tmp_path: Path) -> None:
@@ -95,7 +95,7 @@ def test_a_script_that_writes_a_key_imports_no_recipe(tmp_path: Path) -> None:
     [
         ("from coterie.aio import Client, connect", f"{RECIPES} recipes.queues"),
         ("from coterie.tasks import Tasks", f"{RECIPES} {WORKER} multiprocessing"),
-        ("import coterie._cli.jobs, coterie._cli.workers", f"{RECIPES} tasks._worker tasks._planning"),
+        ("import coterie._cli.jobs, coterie._cli.workers", f"{RECIPES} tasks._worker"),
         (
             "import coterie._cli.keys, coterie._cli.lock, coterie._cli.status",
             f"{RECIPES} recipes.queues asyncio",

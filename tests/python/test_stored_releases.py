@@ -688,8 +688,10 @@ def test_a_migrated_object_is_not_migrated_again_and_refuses_the_old_version(lat
 @pytest.mark.ci
 def test_a_call_of_a_killed_process_that_no_snapshot_contains_can_be_replayed(latest, monkeypatch):
     # No process is left that could store a snapshot, so the length of the wait for one decides nothing.
-    patience = CallLog.patience
-    monkeypatch.setattr(CallLog, "patience", lambda log: 0 if log.position.behind else patience(log))
+    snapshot_timeout = CallLog.snapshot_timeout
+    monkeypatch.setattr(
+        CallLog, "snapshot_timeout", lambda log: 0 if log.position.behind else snapshot_timeout(log)
+    )
     with latest.client.object("unsaved", Euros, replay=True) as account:
         account.deposit(1)
         assert account.euros == 8

@@ -61,6 +61,7 @@ _MOVED_MODULES = {
     "_cluster.recipes.consumers": _recipes("queues.items"),
     "_cluster.recipes.asynchronous": (),
     "_cluster.recipes.synchronous": (),
+    "_cluster.recipes.rates": _recipes("rate_limits.rates"),
     "_commit": ("",),
     "_diagram": ("sim._diagram.choice", "sim._diagram.story", "sim"),
     "_engine": ("_distributed.*",),
@@ -92,6 +93,13 @@ _MOVED_MODULES = {
             "shapes", "ufuncs",
         )
     },
+    "tasks._api": ("tasks._program.api",),
+    "tasks._batches": ("tasks._options",),
+    "tasks._current": ("tasks._process.current",),
+    "tasks._django": ("django._tasks",),
+    "tasks._jobs": ("tasks._program.job",),
+    "tasks._running": ("tasks._process.running", "tasks._process.current"),
+    "tasks._task": ("tasks._program.task",),
 }  # fmt: skip
 
 

@@ -53,7 +53,7 @@ def load_queues(arguments: list[str], queues: list[str]) -> Loaders:
         if target.path != settings:
             loaders |= _tasks_objects(target)
         elif target.name or queues or hasattr(sys.modules[settings], "TASKS"):
-            from coterie.tasks._django import loaders_for  # it needs Django 6
+            from coterie.django._tasks import loaders_for  # it needs Django 6
 
             loaders |= loaders_for(settings, target.name or "default", queues)
     if queues and settings is None:

@@ -27,7 +27,6 @@ from coterie._cluster.connect.directories import LocalDirectory
 from coterie._cluster.connect.environment import variable
 from coterie._cluster.connect.following import connect_following, shared_client
 from coterie.exceptions import ConfigError
-from coterie.tasks._selection import select_tasks
 from coterie.tasks._store import worker_client
 
 _HELP = """
@@ -100,8 +99,11 @@ def _seconds_or_zero(text: str) -> float:
 
 def run_worker(args: argparse.Namespace) -> None:
     """Run jobs until a signal arrives."""
-    from coterie.tasks import _logs, _worker  # `jobs` and `workers` use this module without them
-    from coterie.tasks._planning import plan_for
+    # `jobs` and `workers` use this module without these.
+    from coterie.tasks._process import logs
+    from coterie.tasks._worker import worker
+    from coterie.tasks._worker.planning import plan_for
+    from coterie.tasks._worker.selection import select_tasks
 
     with open_stores(args, runs_jobs=True) as found:
         stores = found
@@ -110,15 +112,15 @@ def run_worker(args: argparse.Namespace) -> None:
                 it: loader for it, loader in found.items() if it.imports_tasks or tasks & it.tasks.keys()
             }
         _check_portable(stores)
-        _logs.set_up(log_to_stderr)  # after the import, so that the module's own configuration wins
+        logs.set_up(log_to_stderr)  # after the import, so that the module's own configuration wins
         for store in stores:
-            _worker.log_store(store)
+            worker.log_store(store)
         if any(context_of(store.client).capabilities.is_in_memory for store in stores):
             logging.getLogger("coterie.tasks").warning(
                 "no other process can enqueue jobs in a memory: store; give both the same address, such as local:DIRECTORY"
             )
         plans = {store: plan_for(store, loader, fork=args.fork) for store, loader in stores.items()}
-        options = _worker.Options(
+        options = worker.Options(
             args.concurrency,
             args.time_limit,
             args.max_jobs,
@@ -130,7 +132,7 @@ def run_worker(args: argparse.Namespace) -> None:
             tasks,
         )
         with signals.stopped_by_signals():
-            _worker.run_worker(plans, options)
+            worker.run_worker(plans, options)
 
 
 def _check_portable(stores: Loaders) -> None:

@@ -52,7 +52,7 @@ REASON = "they run on a cluster"
 _REMEDY = "Leave them out of settings=, and set them in your function."
 
 
-class Settings(NamedTuple):
+class PickledSettings(NamedTuple):
     """The full names of the globals that the argument `settings` selects, and the pickle of their snapshot."""
 
     names: tuple[str, ...]
@@ -67,7 +67,7 @@ class Program(NamedTuple):
     sources: Sources
     #: The names of the client's other modules. Tasks must not import these, because they are not checked.
     others: frozenset[str]
-    settings: Settings | None
+    settings: PickledSettings | None
     is_compared: bool
     #: The call that takes `settings`, with ``{}`` in its place.
     call: str
@@ -181,7 +181,7 @@ class _Worker:
         self._checked: set[str] = set()
         self._imported: dict[str, Digests] = {}
         self._candidates: dict[str, Candidates] = {}
-        self._settings: Settings | None = None
+        self._settings: PickledSettings | None = None
         self._receiver: Receiver | None = None
         # The earlier values of the named globals in modules that cannot be imported anew.
         self._original: Snapshot | None = None

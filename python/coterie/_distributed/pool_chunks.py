@@ -84,7 +84,7 @@ class _PoolState(initialized.Record):
                 each.namespace[each.name] = value
 
 
-class _Turns:
+class _StateLock:
     """Lets tasks run concurrently only if they need the same process-wide state."""
 
     def __init__(self) -> None:
@@ -116,7 +116,7 @@ class _Turns:
                 self._changed.notify_all()
 
 
-_turns = _Turns()
+_state_lock = _StateLock()
 _lock = threading.Lock()
 # The state of each pool, by pool id. The most recently used pool comes last.
 _states: dict[str, _PoolState] = {}
@@ -146,7 +146,7 @@ def run(
     try:
         if initializer is not None and not state.is_ready:
             try:
-                with _turns.take(state, alone=True):
+                with _state_lock.take(state, alone=True):
                     if not state.is_ready:  # Another thread may have run the initializer first.
                         state.initialize(*pickle.loads(initializer))
             except BaseException as error:  # noqa: BLE001 - whatever a user's function raises
@@ -157,7 +157,7 @@ def run(
         for module in map(sys.modules.get, _DRAWING if is_seeded else ()):
             if getattr(module, "random", None) is random:
                 vars(module)["random"] = random.Random()  # noqa: S311 - not for secrets
-        with _turns.take(state, alone=is_seeded):
+        with _state_lock.take(state, alone=is_seeded):
             # Unpickle the function for each chunk, so that a chunk does not see other chunks' changes to it.
             function = pickle.loads(definition)
             (context := copy_context()).run(_arguments.set, arguments)

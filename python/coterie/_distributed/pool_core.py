@@ -231,7 +231,9 @@ class RemoteCore:
         needed = modules.find_referenced([items[0]]).union(*(each.modules for each in pickles))
         checks = chunk.function.checks
         if needed not in checks:
-            checks[needed] = self._programs.describe(needed, self._options.settings, self._options.peer.call)
+            checks[needed] = self._programs.describe(
+                needed, self._options.settings, self._options.conventions.call
+            )
         return checks[needed]
 
     def forget(self, chunk: _Chunk) -> None:

@@ -15,7 +15,7 @@ import threading
 import uuid
 
 from coterie._distributed import imports, modules
-from coterie._distributed.imports import Program, Report, Settings
+from coterie._distributed.imports import PickledSettings, Program, Report
 from coterie._serialization.settings.digests import Digester, Digests, Variable, create_refusal
 from coterie._serialization.settings.named import Selection, find_named_variables
 from coterie._serialization.settings.recognition import is_candidate
@@ -59,7 +59,7 @@ class Check:
         judge: _Judge,
         needed: frozenset[str],
         selection: Selection,
-        settings: Settings | None,
+        settings: PickledSettings | None,
         call: str,
     ) -> None:
         self._judge = judge
@@ -87,7 +87,7 @@ class Check:
             expected,
         )
 
-    def is_current(self, settings: Settings | None) -> bool:
+    def is_current(self, settings: PickledSettings | None) -> bool:
         """Return whether the program is still as it was."""
         digests, program = self._describe(self.program.token)
         is_same = program._replace(expected=self.program.expected) == self.program
@@ -166,16 +166,16 @@ class _NamedSettings:
     def __init__(self, names: tuple[str, ...]) -> None:
         self._names = names
         self._recorder = imports.NamedRecorder(names)
-        self._last: tuple[Snapshot, Settings] | None = None
+        self._last: tuple[Snapshot, PickledSettings] | None = None
         #: The modules that are named as a whole, and those that the values refer to.
         self.modules = frozenset[str]()
 
-    def read(self) -> Settings:
+    def read(self) -> PickledSettings:
         snapshot = self._recorder.take_snapshot()
         if self._last is None or self._last[0].modules != snapshot.modules:
             variables = find_named_variables(self._names)
             names = tuple(f"{module}.{name}" for module in snapshot.modules for name in variables[module])
             pickled = pickle.dumps(snapshot)
-            self._last = snapshot, Settings(names, pickled)
+            self._last = snapshot, PickledSettings(names, pickled)
             self.modules = modules.find_referenced([pickled]).union(sys.modules.keys() & self._names)
         return self._last[1]

@@ -5,7 +5,7 @@
 - `backends/`: processes, threads and clusters behind one interface.
 - `results.py`, `outcome.py`, `stats.py`, `progress.py`: results, statistics, and progress bars.
 - `lazy.py`, `submitter.py`, `read_ahead.py`: the results of a lazy map; its input; how far it runs ahead.
-- `reductions.py`, `functions.py`, `failures.py`, `side_effects.py`, `copies.py`: pickling of data and exceptions.
+- `reductions.py`, `functions.py`, `failures.py`, `side_effects.py`, `shared_copies.py`: pickling of data and exceptions.
   `coterie._serialization` decides how code is sent.
 - `mapped_files.py`: memory maps, which travel as their files.
 - `chunks.py`, `whole_chunks.py`: items that share objects; results that do.

@@ -253,7 +253,7 @@ class _ExecutorCalls(Calls[Future[Any]]):
                 return
             # Do not take the lock, because Ctrl-C could leave it locked.
             self._receivers.pop(index, None)
-            self._tickets.pop(index, None)
+            self._receipts.pop(index, None)
         except BaseException:
             # Unregister a finished future even after an exception, or later calls could not use this fast path.
             if (future := self._receivers.get(index)) is not None and future.done():
@@ -347,7 +347,7 @@ class _ExecutorPool(Pool):
     """A pool whose workers start with the first call."""
 
     _is_executor = True
-    _peer = FUTURES
+    _conventions = FUTURES
 
 
 class _Computed:

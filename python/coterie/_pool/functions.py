@@ -20,15 +20,15 @@ from typing import TYPE_CHECKING, Any, Literal, cast
 from coterie._base.borrowed import stdlib
 from coterie._coterie import PoolCore, PoolEncoder, pool_decode
 from coterie._pool import mapped_files
-from coterie._pool.copies import SharedCopies, load
 from coterie._pool.failures import tblib_reducers
 from coterie._pool.reductions import Rules, is_value
+from coterie._pool.shared_copies import SharedCopies, load
 from coterie._pool.side_effects import SentDescriptors, SideEffectError, Transfer, refusing_reducers
 from coterie._serialization.namespaces import WorkerNamespace
 from coterie._serialization.reducing import CLUSTER_REDUCERS, Reduced, Reducers, Take, UnpickledAsCall
 
 if TYPE_CHECKING:
-    from coterie._pool.copies import Array
+    from coterie._pool.shared_copies import Array
 
 loads = pickle.loads
 # The minimum size in bytes of a buffer that is placed in shared memory. Smaller buffers are faster to copy.

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Protocol
 
 from coterie._base.system import at_fork
 from coterie._coterie import PoolCore
-from coterie._pool.copies import SharedCopies
 from coterie._pool.failures import rebuild_error
 from coterie._pool.functions import Dumper, loads
 from coterie._pool.relay import Relay
+from coterie._pool.shared_copies import SharedCopies
 from coterie._pool.side_effects import fetch_descriptors
 from coterie._pool.starters import Starter
 from coterie._pool.starters.templates import Template

@@ -19,7 +19,7 @@ from coterie._serialization.reducing import Reduced, Reducers, is_shared
 from coterie.exceptions import TaskError
 
 if TYPE_CHECKING:
-    from coterie._pool.copies import Array
+    from coterie._pool.shared_copies import Array
 
 # A file's device and inode.
 _FileId = tuple[int, int]

@@ -32,7 +32,7 @@ class _Frozen:
         raise AttributeError(f"{name} cannot be changed")
 
 
-class Peer(_Frozen):
+class Conventions(_Frozen):
     """How the library that a pool stands in for treats the program's state."""
 
     #: The call that takes `settings`, with ``{}`` in its place, for error messages.
@@ -45,10 +45,10 @@ class Peer(_Frozen):
     returns_by_value: bool = False
 
 
-MULTIPROCESSING = Peer(call="Pool(..., {})", inherits_state=True)
-FUTURES = Peer(call="Executor(..., {})", inherits_state=True)
-DASK_BAG = Peer(call="compute({})", copies_script=True)
-LOKY = Peer(call="joblib.parallel_config(backend='coterie', {})", returns_by_value=True)
+MULTIPROCESSING = Conventions(call="Pool(..., {})", inherits_state=True)
+FUTURES = Conventions(call="Executor(..., {})", inherits_state=True)
+DASK_BAG = Conventions(call="compute({})", copies_script=True)
+LOKY = Conventions(call="joblib.parallel_config(backend='coterie', {})", returns_by_value=True)
 
 
 class PoolOptions(_Frozen):
@@ -75,7 +75,7 @@ class PoolOptions(_Frozen):
     #: True if `settings=` is not given.
     settings: bool | tuple[str, ...]
     is_executor: bool
-    peer: Peer
+    conventions: Conventions
     interpreter: Interpreter | None
 
     def without_engine(self) -> Self:

@@ -185,7 +185,7 @@ class Pool(multiprocessing.pool.Pool):
 
     # True for an executor's pool: its workers start with the first call, and are named as in `concurrent.futures`.
     _is_executor = False
-    _peer = MULTIPROCESSING
+    _conventions = MULTIPROCESSING
     # If it is set, workers start from such an interpreter, as loky's do, whatever multiprocessing's start method is.
     _interpreter: Interpreter | None = None
     # This is a class attribute, so that `__del__` and `__repr__` work even if `__init__` has rejected its arguments.
@@ -236,7 +236,7 @@ class Pool(multiprocessing.pool.Pool):
             whole_chunks=whole_chunks,
             settings=parse_settings(settings),
             is_executor=self._is_executor,
-            peer=self._peer,
+            conventions=self._conventions,
             interpreter=self._interpreter,
         )
         check_options(options)
@@ -616,4 +616,4 @@ runtime_for_call = Pool._runtime_for_call  # noqa: SLF001 - the package's alias 
 class BagPool(Pool):
     """The pool of one computation of bags."""
 
-    _peer = DASK_BAG
+    _conventions = DASK_BAG

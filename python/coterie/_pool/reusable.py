@@ -27,7 +27,7 @@ from coterie._serialization.settings.named import Selection
 _MODULES = ("joblib", "coterie._serialization.settings.calls") if IS_FORK_SAFE else ()
 
 
-class Settings(NamedTuple):
+class WorkerOptions(NamedTuple):
     """The settings of workers. Idle workers are reused only if all of them match."""
 
     size: int
@@ -43,9 +43,9 @@ class Settings(NamedTuple):
 class _ReusablePool(Pool):
     """A pool whose workers have the program's settings, but none of its files and sockets unless they are forked."""
 
-    _peer = LOKY
+    _conventions = LOKY
 
-    def __init__(self, settings: Settings, version: calls.Version) -> None:
+    def __init__(self, settings: WorkerOptions, version: calls.Version) -> None:
         self._interpreter = None if settings.forks else Interpreter(settings.environment, _MODULES)
         # A notebook's cells can share the workers, because joblib's calls send their functions by value.
         super().__init__(
@@ -61,7 +61,7 @@ class _ReusablePool(Pool):
 class Workers:
     """A pool that starts when it is needed, and ends when it has been idle for too long."""
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: WorkerOptions) -> None:
         self.settings = settings
         self._lock = threading.Lock()
         self._pool: Pool | None = None
@@ -163,7 +163,7 @@ class _Idle:
         self._lock = threading.Lock()
         self._kept: list[Workers] = []
 
-    def take(self, wanted: Settings) -> Workers:
+    def take(self, wanted: WorkerOptions) -> Workers:
         """Return workers that have these settings, and end the idle ones that have others."""
         with self._lock:
             matching = [each for each in self._kept if each.settings == wanted]

@@ -11,14 +11,14 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, cast
 
 from coterie._base.borrowed import stdlib
-from coterie._base.borrowed.resource_sharer import Ticket, revoke_ticket
+from coterie._base.borrowed.resource_sharer import Receipt, revoke_receipt
 from coterie._pool.backends import Backend
 from coterie._pool.backends.processes import ProcessBackend
 from coterie._pool.failures import rebuild_error
 from coterie._pool.functions import Function
 from coterie._pool.host import Host
 from coterie._pool.options import PoolOptions
-from coterie._pool.side_effects import LateItem, call_tickets
+from coterie._pool.side_effects import LateItem, call_receipts
 from coterie._pool.starters import Starter
 from coterie.exceptions import StoppedError, TaskError, WorkerDiedError
 
@@ -237,23 +237,23 @@ class Calls(Generic[T]):
         # Calls that were cancelled by killing their worker. Their results still arrive, and are dropped.
         self._killed: set[int] = set()
         # The descriptors that were sent with each call, if there are any.
-        self._tickets: dict[int, list[Ticket]] = {}
+        self._receipts: dict[int, list[Receipt]] = {}
         runtime.listeners[self.job.id] = self.notify
 
     def offer(
         self, runtime: Runtime, func: Function, args: tuple[object, ...], kwds: dict[str, object]
     ) -> int:
         """Submit a call that may be withdrawn, and return its index."""
-        tickets: list[Ticket] = []
+        receipts: list[Receipt] = []
         is_late = runtime.host.dumps.descriptors.are_scarce
-        token = call_tickets.set(tickets)
+        token = call_receipts.set(receipts)
         try:
             function, item = runtime.backend.define_call(func, args, kwds)
-            index = self.job.offer_call(function, LateItem(item, tickets) if is_late else item, False)
+            index = self.job.offer_call(function, LateItem(item, receipts) if is_late else item, False)
         finally:
-            call_tickets.reset(token)
-        if tickets or is_late:
-            self._tickets[index] = tickets
+            call_receipts.reset(token)
+        if receipts or is_late:
+            self._receipts[index] = receipts
         return index
 
     def register(self, runtime: Runtime, index: int, receiver: T) -> None:
@@ -264,7 +264,7 @@ class Calls(Generic[T]):
             if early is None:
                 self._receivers[index] = receiver
         if early is not None:
-            self._tickets.pop(index, None)
+            self._receipts.pop(index, None)
             self._deliver(receiver, *early)
         elif not runtime.is_alive():
             self.notify(runtime)  # the pool ended before this call was registered: fail it here
@@ -280,8 +280,8 @@ class Calls(Generic[T]):
                     return False
                 self._killed.add(index)
             self._receivers.pop(index, None)
-        for ticket in self._tickets.pop(index, ()):
-            revoke_ticket(ticket)
+        for receipt in self._receipts.pop(index, ()):
+            revoke_receipt(receipt)
         return True
 
     def notify(self, runtime: Runtime) -> None:
@@ -303,7 +303,7 @@ class Calls(Generic[T]):
         with self._lock:
             for index, failed, value in outcomes:
                 receiver = self._receivers.pop(index, None)
-                self._tickets.pop(index, None)
+                self._receipts.pop(index, None)
                 if index in self._killed:
                     self._killed.remove(index)
                 elif receiver is None:

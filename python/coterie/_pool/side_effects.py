@@ -31,10 +31,10 @@ _CALLABLES = (MethodType, MethodDescriptorType, WrapperDescriptorType, functools
 _TIMEOUT = 10.0
 
 # The descriptors that were fetched from exiting workers, until their results are read.
-_fetched: dict[resource_sharer.Ticket, Any] = {}
+_fetched: dict[resource_sharer.Receipt, Any] = {}
 _fetching = threading.RLock()
-#: While a call is being pickled: collects the tickets of its descriptors, which are revoked if it is canceled.
-call_tickets: ContextVar[list[resource_sharer.Ticket] | None] = ContextVar("call_tickets", default=None)
+#: While a call is being pickled: collects the receipts of its descriptors, which are revoked if it is canceled.
+call_receipts: ContextVar[list[resource_sharer.Receipt] | None] = ContextVar("call_receipts", default=None)
 
 
 class SideEffectError(pickle.PicklingError):
@@ -71,11 +71,11 @@ def refuse_object(thing: object) -> NoReturn:
 
 
 class LateItem:
-    """The item of a call that may be pickled after its submission, and so carries its `call_tickets`."""
+    """The item of a call that may be pickled after its submission, and so carries its `call_receipts`."""
 
-    def __init__(self, item: object, tickets: list[resource_sharer.Ticket]) -> None:
+    def __init__(self, item: object, receipts: list[resource_sharer.Receipt]) -> None:
         self.item = item
-        self.tickets = tickets
+        self.receipts = receipts
 
     def __reduce__(self) -> Reduced:
         return operator.getitem, ((self.item,), 0)
@@ -85,7 +85,7 @@ class Transfer:
     """Reduces each object of one message once, however many picklers are tried. Use it in a ``with`` block."""
 
     def __init__(self, sent: SentDescriptors | None = None, message: object = None) -> None:
-        self._tickets = message.tickets if type(message) is LateItem else call_tickets.get()
+        self._receipts = message.receipts if type(message) is LateItem else call_receipts.get()
         self._sent = sent
         # Each object and its reduction, by the object's `id`.
         self._reductions: dict[int, tuple[object, Reduced]] = {}
@@ -98,11 +98,11 @@ class Transfer:
         self._reductions.clear()
         if failure is not None:
             for descriptor in self._descriptors:
-                resource_sharer.revoke_ticket(descriptor.ticket)
+                resource_sharer.revoke_receipt(descriptor.receipt)
         elif self._descriptors and self._sent is not None:
             self._sent.add(self._descriptors)
-            if self._tickets is not None:
-                self._tickets += [each.ticket for each in self._descriptors]
+            if self._receipts is not None:
+                self._receipts += [each.receipt for each in self._descriptors]
 
     def _reduce_object(self, thing: object) -> Reduced:
         if id(thing) not in self._reductions:
@@ -119,10 +119,10 @@ class Transfer:
         return *kept[:3], *(None if items is None else iter(items) for items in kept[3:5]), *kept[5:]
 
     def _track_descriptor(self, argument: object) -> object:
-        ticket = resource_sharer.find_ticket(argument)
-        if ticket is None:
+        receipt = resource_sharer.find_receipt(argument)
+        if receipt is None:
             return argument
-        self._descriptors.append(_Descriptor(argument, ticket))
+        self._descriptors.append(_Descriptor(argument, receipt))
         return self._descriptors[-1]
 
 
@@ -154,7 +154,7 @@ class SentDescriptors:
     def close(self) -> None:
         """Close the descriptors that were never fetched, because their receivers have ended."""
         for descriptor in self._list_unfetched():
-            resource_sharer.revoke_ticket(descriptor.ticket)
+            resource_sharer.revoke_receipt(descriptor.receipt)
 
     def report_unfetched(self) -> bytes | None:
         """Return the argument for `fetch_descriptors`, or None if all descriptors have been fetched."""
@@ -174,7 +174,7 @@ class SentDescriptors:
     def _list_unfetched(self) -> list[_Descriptor]:
         """Forget the descriptors that have been fetched, and return the others."""
         self._descriptors -= {
-            each for each in self._descriptors.copy() if not resource_sharer.is_unfetched(each.ticket)
+            each for each in self._descriptors.copy() if not resource_sharer.is_unfetched(each.receipt)
         }
         return list(self._descriptors)
 
@@ -184,14 +184,14 @@ def fetch_descriptors(report: bytes, owner: object) -> None:
     # If the worker has gone, each result that needs it raises an error of its own.
     with _fetching, contextlib.suppress(OSError, EOFError):
         descriptors = resource_sharer.fetch_answer(pickle.loads(report))
-        weakref.finalize(owner, _close_fetched, [each.ticket for each in descriptors])
+        weakref.finalize(owner, _close_fetched, [each.receipt for each in descriptors])
         for descriptor in descriptors:
-            _fetched[descriptor.ticket] = descriptor.duplicate.detach()
+            _fetched[descriptor.receipt] = descriptor.duplicate.detach()
 
 
-def _close_fetched(tickets: list[resource_sharer.Ticket]) -> None:
-    for ticket in tickets:
-        fetched = _fetched.pop(ticket, None)
+def _close_fetched(receipts: list[resource_sharer.Receipt]) -> None:
+    for receipt in receipts:
+        fetched = _fetched.pop(receipt, None)
         if isinstance(fetched, int):
             os.close(fetched)
         elif fetched is not None:  # a socket, on Windows
@@ -201,14 +201,14 @@ def _close_fetched(tickets: list[resource_sharer.Ticket]) -> None:
 class _Descriptor:
     """Stands for multiprocessing's `duplicate` of a descriptor, which may have been fetched before it is unpickled."""
 
-    def __init__(self, duplicate: Any, ticket: resource_sharer.Ticket) -> None:
+    def __init__(self, duplicate: Any, receipt: resource_sharer.Receipt) -> None:
         self.duplicate = duplicate
-        self.ticket = ticket
+        self.receipt = receipt
 
     def detach(self) -> Any:
         with _fetching:
-            if self.ticket in _fetched:
-                return _fetched.pop(self.ticket)
+            if self.receipt in _fetched:
+                return _fetched.pop(self.receipt)
             try:
                 return self.duplicate.detach()
             except EOFError as error:

@@ -16,7 +16,7 @@ from coterie._base.borrowed import stdlib
 from coterie._base.contexts import contextmanager
 from coterie._base.system.workers import accept_ctrl_c
 from coterie._coterie import PoolWorkerChannel, pool_follow
-from coterie._pool import copies, cpus, forks, limits
+from coterie._pool import cpus, forks, limits, shared_copies
 from coterie._pool.failures import dump_failure, unencodable
 from coterie._pool.functions import Dumper, loads
 from coterie._pool.options import PoolOptions
@@ -96,14 +96,14 @@ class WorkerSetup:
         self.pickled_call: bytes | None = None
         # The pickle of the program's settings and digests, for workers that import its modules again.
         self.settings: bytes | None = None
-        self.inherits_seed = options.peer.inherits_state
+        self.inherits_seed = options.conventions.inherits_state
         # Whether the program has asked for "fork". Its workers then keep its connections and random streams.
         self.is_fork_chosen = False
         # In a forked template: the program's generators that get a new stream in each worker.
         self.unseeded: list[object] = []
         # Tracks which random generators a notebook's tasks have used.
         self.draws: Draws | None = None
-        self.returns_by_value = options.peer.returns_by_value
+        self.returns_by_value = options.conventions.returns_by_value
         # How deeply pools are nested: 1 in the main program's pool, 2 in a pool that one of its workers creates.
         self.depth = cpus.depth + 1
         # How many workers share the CPUs.
@@ -154,7 +154,7 @@ def work(setup: WorkerSetup, worker: int, sentinel: int, is_forked: bool) -> Non
         setup.apply()  # For forked workers, the template has already made these two calls.
         limits.limit_openblas(setup.threads)
     channel = PoolWorkerChannel(list(setup.files[worker]), len(setup.files), worker)
-    copies.memory_file = setup.files[worker][0]
+    shared_copies.memory_file = setup.files[worker][0]
     if channel.is_superfluous() and setup.initializer is None and setup.pickled_call is None:
         return  # the pool was closed before this worker started, and there is no initializer to run
     limits.limit_others(setup.threads)

@@ -1,7 +1,7 @@
 """Sends the script's definitions by value to workers that have also imported them, as dask.bag does.
 
 The functions then see the globals that the script has set under its ``__main__`` guard. Imported objects keep
-their identity: see `settings.copies`. A definition that cannot be copied is refused unless the worker has the same globals.
+their identity: see `settings.copier`. A definition that cannot be copied is refused unless the worker has the same globals.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from coterie._base.borrowed import stdlib
 from coterie._serialization import by_value, introspection
 from coterie._serialization.namespaces import WorkerNamespace
 from coterie._serialization.reducing import Reducers
-from coterie._serialization.settings.copies import Copier
+from coterie._serialization.settings.copier import Copier
 from coterie._serialization.settings.digests import Digests, digest_module, find_differences, name_global
 from coterie._serialization.settings.values import Scope, refuse_object
 from coterie.exceptions import ConfigError

@@ -22,7 +22,7 @@ from coterie.bag._elements import Function
 from coterie.bag._frames import LazyFrame
 from coterie.bag._lazy import Item, Lazy, as_expression, compute, delayed_parts, expressions_of
 from coterie.bag._plans import SplitEvery, positive, tree
-from coterie.bag._running import Settings, persisted_engine, running
+from coterie.bag._running import ComputeSettings, persisted_engine, running
 from coterie.bag._skipping import SkipCalls, in_step, skip_errors
 from coterie.bag._storage import Options, Paths
 from coterie.bag._tasks import (
@@ -264,7 +264,7 @@ class Bag(Lazy):
         """Validate the `npartitions` argument of a method. None means as many partitions as this bag has."""
         return self.npartitions if npartitions is None else positive(npartitions, "npartitions")
 
-    def persist(self, **settings: Unpack[Settings]) -> Self:
+    def persist(self, **settings: Unpack[ComputeSettings]) -> Self:
         """Compute the bag now, and return a bag that reuses the stored partitions.
 
         The partitions are stored outside this process's memory. On a cluster, they stay on the workers as
@@ -586,7 +586,7 @@ class Bag(Lazy):
 
     # Results
 
-    def collect(self, **settings: Unpack[Settings]) -> list[Any]:
+    def collect(self, **settings: Unpack[ComputeSettings]) -> list[Any]:
         """Compute the bag. This is Spark's name for `compute`."""
         elements: list[Any] = self.compute(**settings)
         return elements
@@ -600,7 +600,7 @@ class Bag(Lazy):
         compute: bool = True,
         storage_options: Options = None,
         last_endline: bool = False,
-        **settings: Unpack[Settings],
+        **settings: Unpack[ComputeSettings],
     ) -> Any:
         r"""Write one text file per partition, with one line per element, and return the paths.
 
@@ -649,7 +649,7 @@ class Bag(Lazy):
         schema: object = None,
         compression: String | None = "snappy",
         storage_options: Options = None,
-        **settings: Unpack[Settings],
+        **settings: Unpack[ComputeSettings],
     ) -> list[String]:
         """Write a bag of dicts to one Parquet file per partition, and return the paths.
 

@@ -26,7 +26,7 @@ from coterie.bag._delayed import (  # pickles of earlier releases expect this na
 )
 from coterie.bag._explained import explained
 from coterie.bag._pinning import is_lookup, remote_files
-from coterie.bag._running import WORKER_SETTINGS, Settings, handles, persisted_engine, running
+from coterie.bag._running import WORKER_SETTINGS, ComputeSettings, handles, persisted_engine, running
 from coterie.bag._sharing import Planner, connected, in_order
 from coterie.bag._tasks import (
     Call,
@@ -56,7 +56,7 @@ class Lazy:
 
     _expressions: tuple[Expression, ...]
 
-    def compute(self, **settings: Unpack[Settings]) -> Any:
+    def compute(self, **settings: Unpack[ComputeSettings]) -> Any:
         """Compute the value. See `coterie.bag.compute` for the settings.
 
         Notes
@@ -158,7 +158,7 @@ class Item(Lazy):
         return "coterie.bag.Item"
 
 
-def compute(*args: object, **settings: Unpack[Settings]) -> tuple[Any, ...]:
+def compute(*args: object, **settings: Unpack[ComputeSettings]) -> tuple[Any, ...]:
     """Compute bags and items together. Return a list for each bag, and other arguments unchanged.
 
     A step that several results need is computed once, and its elements are kept in a temporary file
@@ -297,14 +297,14 @@ def _holds_lazy(value: Any, depth: int = _NESTING) -> bool:
     return not kinds.isdisjoint((list, tuple, dict)) and any(_holds_lazy(item, depth - 1) for item in items)
 
 
-def delayed_parts(parts: Sequence[Expression], settings: Settings) -> list[Any]:
+def delayed_parts(parts: Sequence[Expression], settings: ComputeSettings) -> list[Any]:
     """Return a `dask.delayed` object for each partition. With settings, they form a computation of their own."""
     if settings or not parts:
         return _delayed_tasks(parts, settings)
     return delayed_items([Item(call(as_returned, part)) for part in parts])
 
 
-def _delayed_tasks(parts: Sequence[Expression], settings: Settings) -> list[Any]:
+def _delayed_tasks(parts: Sequence[Expression], settings: ComputeSettings) -> list[Any]:
     """Return a plain task of Dask for each partition. Shared work, such as a shuffle, is a separate task."""
     # Default to "sync", because Dask computes the partitions in its workers, which should not start more pools.
     if settings.keys().isdisjoint(WORKER_SETTINGS) and persisted_engine(parts) is None:
@@ -364,7 +364,7 @@ class _Prepared:
     def __init__(self, parts: list[Expression]) -> None:
         self._parts = parts
 
-    def compute(self, index: int, **settings: Unpack[Settings]) -> object:
+    def compute(self, index: int, **settings: Unpack[ComputeSettings]) -> object:
         return Item(self._parts[index]).compute(**settings)
 
     def __reduce__(self) -> tuple[object, ...]:
@@ -375,7 +375,7 @@ class _Prepared:
         return _Prepared, (_tasks.replaced(self._parts, copies),)
 
 
-def _prepare(items: list[Item], settings: Settings, name: str) -> _Prepared:
+def _prepare(items: list[Item], settings: ComputeSettings, name: str) -> _Prepared:
     parts = [expressions_of(item)[0] for item in items]
     with running(parts, **settings) as (run, plan):
         planned = plan(parts)

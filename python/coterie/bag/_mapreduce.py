@@ -13,7 +13,7 @@ from coterie.bag._bag import Bag, admit, by_key, chained, shuffled
 from coterie.bag._creation import from_sequence
 from coterie.bag._elements import as_pairs
 from coterie.bag._known import Lines
-from coterie.bag._running import Settings
+from coterie.bag._running import ComputeSettings
 from coterie.bag._storage import Options, find
 from coterie.bag._tasks import call
 
@@ -35,7 +35,7 @@ def mapreduce(
     inputs: Any,
     *,
     storage_options: Options = None,
-    **settings: Unpack[Settings],
+    **settings: Unpack[ComputeSettings],
 ) -> dict[Key, Result]:
     r"""Apply `map` to each input, and then `reduce` to the values of each key, on all CPUs.
 

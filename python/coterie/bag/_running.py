@@ -42,7 +42,7 @@ _BACKENDS = {
 Plan = Callable[[Iterable[Expression]], list[Expression]]
 
 
-class Settings(TypedDict, total=False):
+class ComputeSettings(TypedDict, total=False):
     """The settings of a computation: see `coterie.bag.compute`."""
 
     processes: int | None
@@ -57,14 +57,16 @@ class Settings(TypedDict, total=False):
 
 
 @contextmanager
-def running(expressions: Sequence[Expression], /, **settings: Unpack[Settings]) -> Iterator[tuple[Run, Plan]]:
+def running(
+    expressions: Sequence[Expression], /, **settings: Unpack[ComputeSettings]
+) -> Iterator[tuple[Run, Plan]]:
     """Provide workers for the computation of expressions, and the function that plans them or calls on them."""
     from coterie._pool.lazy import Feed, IMapIterator  # multiprocessing loads slowly
     from coterie._pool.pool import Pool, runtime_for_call, runtime_of  # it loads slowly too
 
-    if unknown := settings.keys() - Settings.__annotations__:
+    if unknown := settings.keys() - ComputeSettings.__annotations__:
         raise TypeError(
-            f"a computation has no setting {min(unknown)!r}, only {', '.join(Settings.__annotations__)}"
+            f"a computation has no setting {min(unknown)!r}, only {', '.join(ComputeSettings.__annotations__)}"
         )
     limit = settings.get("memory_limit")
     memory = _MEMORY if limit is None else parse_bytes(limit)
@@ -136,7 +138,7 @@ def persisted_engine(expressions: Sequence[Expression]) -> Engine | None:
 
 
 @contextmanager
-def _workers(settings: Settings, persisted_on: Engine | None) -> Iterator[Engine | Pool | None]:
+def _workers(settings: ComputeSettings, persisted_on: Engine | None) -> Iterator[Engine | Pool | None]:
     """Provide a cluster, a pool on this machine, or None for the calling thread."""
     from coterie._pool.pool import BagPool, Pool  # multiprocessing loads slowly
 

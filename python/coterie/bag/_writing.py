@@ -20,7 +20,7 @@ from coterie._base.system.paths import is_held_open, with_slashes
 from coterie.bag._compression import compressing
 from coterie.bag._drafts import draft_directory, draft_of, is_object_store
 from coterie.bag._lazy import Item, compute
-from coterie.bag._running import Settings
+from coterie.bag._running import ComputeSettings
 from coterie.bag._storage import DRAFTS, Disk, Options, Paths, absolute, locate
 from coterie.bag._tasks import Call
 from coterie.exceptions import ConfigError
@@ -94,7 +94,7 @@ class Output:
             )
         return [pattern.replace("*", each) for each in labels]
 
-    def save(self, drafts: Sequence[Call], settings: Settings) -> list[str]:
+    def save(self, drafts: Sequence[Call], settings: ComputeSettings) -> list[str]:
         """Evaluate expressions that each write a draft, rename the drafts, and return the final names."""
         from concurrent.futures import ThreadPoolExecutor  # it loads slowly
 

@@ -27,7 +27,7 @@ RETRIED_STATUSES = frozenset({502, 503, 504})
 FAILURES = 3
 
 
-class Settings(Generic[_Request]):
+class AdapterOptions(Generic[_Request]):
     """The checked arguments of an adapter."""
 
     def __init__(
@@ -91,7 +91,12 @@ class Attempts:
     """
 
     def __init__(
-        self, settings: Settings[_Request], request: _Request, method: str | None, *, has_whole_body: bool
+        self,
+        settings: AdapterOptions[_Request],
+        request: _Request,
+        method: str | None,
+        *,
+        has_whole_body: bool,
     ) -> None:
         self._take_lease = settings.lease
         self._is_repeatable = has_whole_body and method in _IDEMPOTENT

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 import httpx
 
 from coterie._base.types import Key
-from coterie.balance._attempts import Attempts, Settings
+from coterie.balance._attempts import AdapterOptions, Attempts
 from coterie.balance._balancer import Balancer
 from coterie.exceptions import NoBackendError
 
@@ -70,7 +70,7 @@ class Transport(httpx.BaseTransport):
         key: Callable[[httpx.Request], Key] | None = None,
         transport: httpx.BaseTransport | None = None,
     ) -> None:
-        self._settings = Settings(backends, attempts, key)
+        self._settings = AdapterOptions(backends, attempts, key)
         self._given = transport
         self._transport = transport or httpx.HTTPTransport(limits=_LIMITS)
         self.balancer = self._settings.balancer
@@ -135,7 +135,7 @@ class AsyncTransport(httpx.AsyncBaseTransport):
         key: Callable[[httpx.Request], Key] | None = None,
         transport: httpx.AsyncBaseTransport | None = None,
     ) -> None:
-        self._settings = Settings(backends, attempts, key)
+        self._settings = AdapterOptions(backends, attempts, key)
         self._given = transport
         self._transport = transport or httpx.AsyncHTTPTransport(limits=_LIMITS)
         self.balancer = self._settings.balancer
@@ -168,7 +168,7 @@ class AsyncTransport(httpx.AsyncBaseTransport):
         return f"{type(self).__name__}({self.balancer!r}, attempts={self._settings.attempts})"
 
 
-def _attempts(settings: Settings[httpx.Request], request: httpx.Request) -> Attempts:
+def _attempts(settings: AdapterOptions[httpx.Request], request: httpx.Request) -> Attempts:
     has_whole_body = isinstance(request.stream, httpx.ByteStream)
     try:
         return Attempts(settings, request, request.method, has_whole_body=has_whole_body)

@@ -13,7 +13,7 @@ from urllib3 import HTTPConnectionPool, HTTPSConnectionPool
 from urllib3.exceptions import ProtocolError
 
 from coterie._base.types import Key
-from coterie.balance._attempts import Attempts, Settings
+from coterie.balance._attempts import AdapterOptions, Attempts
 from coterie.balance._balancer import Balancer
 from coterie.exceptions import NoBackendError
 
@@ -75,7 +75,7 @@ class Adapter(HTTPAdapter):
         key: Callable[[requests.PreparedRequest], Key] | None = None,
         pool_maxsize: int = 10,
     ) -> None:
-        self._settings = Settings(backends, attempts, key)
+        self._settings = AdapterOptions(backends, attempts, key)
         self.balancer = self._settings.balancer
         super().__init__(pool_connections=_POOLS_MAX, pool_maxsize=pool_maxsize)
 

@@ -2,6 +2,9 @@
 
 # `_cache` has Django's interface, `_entries` reads and writes the keys, and `_space` limits the room that they take.
 # `_increments` lets threads share a write.
+#
+# `coterie.tasks` exports the classes of `_tasks`, the backend for `django.tasks`, and of `_test_runner`. `_holds` ties jobs
+# to transactions.
 
 from coterie._base import exports
 from coterie.django._cache import Cache

@@ -56,9 +56,9 @@ from coterie._cluster.recipes.queues.new_items import BATCH_MAX
 from coterie._cluster.recipes.queues.producers_sync import Producer
 from coterie._cluster.recipes.queues.queues_sync import WorkQueue, consumer_of, queue_of
 from coterie._cluster.recipes.queues.survey import QueueSurvey
-from coterie._cluster.recipes.rates import Rate
+from coterie._cluster.recipes.rate_limits.rates import Rate
 from coterie.exceptions import ConfigError, RequestError, StoppedError
-from coterie.tasks import _framework as framework, _requests_sync as requests
+from coterie.tasks import _framework as framework, _waiting_sync as waiting
 from coterie.tasks._annotations import Annotations, RebuildError, Unset
 from coterie.tasks._notices import log_notices
 from coterie.tasks._records import handled_failure
@@ -240,7 +240,7 @@ class JobStore:
     #: Whether jobs wait for the commit of Django's transactions, and for how many seconds at most.
     waits_for_commit = False
     hold_timeout = 300.0
-    #: Returns the `Job` for an id. `_jobs` sets it, because that module needs this one.
+    #: Returns the `Job` for an id. `_program.job` sets it, because that module needs this one.
     job_type: Callable[[JobStore, str], object]
     #: Whether a task is imported when its job arrives, instead of being registered.
     imports_tasks = False
@@ -499,7 +499,7 @@ class JobStore:
 
     def read(self, job: str) -> JobState:
         """Return the state of a job."""
-        return requests.read_state(self.producer().machine, job)[0]
+        return waiting.read_state(self.producer().machine, job)[0]
 
     def read_states(self, jobs: Sequence[str]) -> list[JobState]:
         """Return the states of some jobs."""

@@ -17,7 +17,8 @@ import zarr
 
 import coterie
 import coterie.array as da
-from coterie.array._sources import netcdf_chunks, stored
+from coterie._base.borrowed import netcdf_chunks
+from coterie.array._sources import stored
 from support.programs import output_of, read_program
 from support.waiting import TIMEOUT
 

@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 import xarray as xr
 
-from coterie.array._sources import netcdf_chunks
+from coterie._base.borrowed import netcdf_chunks
 from support.systems import IS_WINDOWS
 
 SHAPE = 5, 150, 130

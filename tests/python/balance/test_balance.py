@@ -606,7 +606,8 @@ def test_a_warming_backend_gets_its_share_under_the_policy_s_own_seed() -> None:
 
 def test_a_bound_method_is_the_same_clock_each_time() -> None:
     clock = Clock()
-    Healthy(RoundRobin(["a"], clock=clock.__call__), clock=clock.__call__)
+    balancer = Healthy(RoundRobin(["a"], clock=clock.__call__), clock=clock.__call__)
+    assert balancer.pick() == "a"
 
 
 def test_a_clock_is_not_changed_under_a_lease() -> None:

@@ -130,6 +130,7 @@ def test_a_member_in_python_that_needs_a_secret_takes_that_of_the_environment(
         coterie.connect(member.url, secret=secret.encode(), timeout=TIMEOUT) as client,
     ):
         client.kv["colour"] = "green"
+        assert member.kv["colour"] == b"green"
 
 
 def probe(url: str) -> str:

@@ -21,7 +21,7 @@ from sklearn.model_selection import GridSearchCV, cross_val_score
 
 import coterie
 import coterie.joblib
-from coterie._pool.copies import SharedCopies
+from coterie._pool.shared_copies import SharedCopies
 from support.programs import output_of, run_python
 from support.waiting import eventually, state_of
 

@@ -13,7 +13,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 import coterie
 from coterie.tasks import Tasks
-from coterie.tasks._running import Outcome
+from coterie.tasks._process.running import Outcome
 from support.tasks.graphs import key_of
 from support.tasks.tries import begin, run_try, settler_of
 from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture

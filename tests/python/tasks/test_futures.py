@@ -15,8 +15,8 @@ import pytest
 import coterie
 import coterie.testing
 from coterie.tasks import Fail, Postpone, Tasks, current_job
-from coterie.tasks._running import Outcome
-from coterie.tasks._schedules import Scheduler
+from coterie.tasks._process.running import Outcome
+from coterie.tasks._worker.periodic import PeriodicJobs
 from support.cluster.runners import any_runner_fixture  # noqa: F401 - a fixture
 from support.programs import read_program
 from support.tasks.graphs import Graphs, check_random_graph, ends_of, key_of, keys_left
@@ -365,7 +365,7 @@ def test_a_periodic_task_gets_no_job_until_its_returned_job_has_ended(tasks, sam
     same.pause()
     for _ in range(2):
         time.sleep(0.002)
-        Scheduler(tasks._store).enqueue_due()
+        PeriodicJobs(tasks._store).enqueue_due()
         tasks.drain()
     assert len(tasks.jobs(task=nightly)) == 1
 

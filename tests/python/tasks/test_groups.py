@@ -7,7 +7,7 @@ import pytest
 
 import coterie
 from coterie.tasks import Tasks, current_job
-from coterie.tasks._taking import Taker
+from coterie.tasks._worker.taking import Taker
 from support.tasks.graphs import keys_left
 from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
 from support.waiting import TIMEOUT, eventually

@@ -14,7 +14,7 @@ import pytest
 import coterie
 import coterie.testing
 from coterie.tasks import Fail, Postpone, Tasks, current_job
-from coterie.tasks._running import Outcome
+from coterie.tasks._process.running import Outcome
 from support.cluster.quota import fill_store, make_room
 from support.cluster.runners import any_runner_fixture  # noqa: F401 - a fixture
 from support.tasks.graphs import key_of

@@ -9,8 +9,8 @@ import pytest
 
 import coterie
 from coterie.tasks import Tasks
-from coterie.tasks._running import Outcome
-from coterie.tasks._schedules import Scheduler
+from coterie.tasks._process.running import Outcome
+from coterie.tasks._worker.periodic import PeriodicJobs
 from support.tasks.reports import FAILED, Clock, SteppedWorker, findings, rows
 
 HOUR = 3600
@@ -69,7 +69,7 @@ def test_a_run_is_missed_after_a_minute_without_any_worker(client, clock):
     )
     assert rows(client, "schedules")["bill"]["missed"]
     # The finding ends with the enqueue, even before the new worker has reported.
-    Scheduler(code(client, every=HOUR)._store).enqueue_due()
+    PeriodicJobs(code(client, every=HOUR)._store).enqueue_due()
     assert "missed run" not in faults(client)
 
 
@@ -83,7 +83,7 @@ def test_the_next_run_follows_its_time_zone_and_survives_a_killed_worker(client,
         None,
     )
     clock.now += 5 * HOUR
-    worker.scheduler.enqueue_due()
+    worker.periodic.enqueue_due()
     worker.run_jobs()
     worker.queue.close()
     assert rows(client, "schedules")["bill"]["due"] == START + DAY + 4 * HOUR  # summer time has begun
@@ -241,7 +241,7 @@ def test_the_last_run_follows_its_job_and_outlasts_its_result(client, clock):
 
     # No try tells of a cancellation.
     clock.now += HOUR
-    worker.scheduler.enqueue_due()
+    worker.periodic.enqueue_due()
     worker.reporter.report()
     assert tasks.job(tasks.jobs()[0].id).cancel()
     clock.now += 30

@@ -15,7 +15,7 @@ from coterie._base.system import console
 from coterie._cluster.recipes.queues.activity import BATCH, QueueActivity
 from coterie._cluster.recipes.queues.rate_records import TryCounts
 from coterie.tasks import Tasks
-from coterie.tasks._running import Outcome
+from coterie.tasks._process.running import Outcome
 from coterie.tasks._store import worker_client
 from support.tasks.reports import FAILED, Clock, SteppedWorker, rows
 from support.tasks.workers import shop_fixture  # noqa: F401

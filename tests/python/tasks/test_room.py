@@ -9,7 +9,7 @@ import pytest
 
 import coterie
 from coterie.tasks import Fail, Tasks, current_job
-from coterie.tasks._schedules import Scheduler
+from coterie.tasks._worker.periodic import PeriodicJobs
 from support.cluster.quota import fill_store, make_room
 from support.cluster.runners import run_in_client
 from support.tasks.graphs import key_of, keys_left
@@ -184,7 +184,7 @@ def test_a_periodic_task_gets_its_job_beside_a_full_backlog(tasks):
         with contextlib.suppress(coterie.QuotaError):
             while True:
                 later.enqueue("x" * size)
-    Scheduler(tasks._store).enqueue_due()
+    PeriodicJobs(tasks._store).enqueue_due()
     assert len(tasks.jobs(task=runs)) == 1
 
 

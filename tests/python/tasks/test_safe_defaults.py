@@ -10,7 +10,7 @@ import pytest
 
 import coterie
 from coterie.tasks import Tasks
-from coterie.tasks._tested_jobs import tested_items
+from coterie.tasks._program.tested_jobs import tested_items
 from support.programs import output_of
 from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
 from support.waiting import TIMEOUT, eventually

@@ -11,7 +11,7 @@ import pytz
 
 import coterie
 from coterie.tasks import Tasks
-from coterie.tasks._schedules import Scheduler
+from coterie.tasks._worker.periodic import PeriodicJobs
 from support.tasks.graphs import key_of
 
 BERLIN = ZoneInfo("Europe/Berlin")
@@ -28,9 +28,9 @@ def tasks():
 def look(tasks, monkeypatch):
     """Let a worker look at its clock. Return how many jobs there are, and finish them unless `keep` is set."""
 
-    def look(now, scheduler=None, *, keep=False):
+    def look(now, periodic=None, *, keep=False):
         monkeypatch.setattr(time, "time", lambda: now)
-        (scheduler or Scheduler(tasks._store)).enqueue_due()
+        (periodic or PeriodicJobs(tasks._store)).enqueue_due()
         count = tasks.queue.qsize()
         for _ in range(0 if keep else count):
             tasks.queue.get(timeout=0).done()
@@ -54,14 +54,14 @@ def test_a_cron_job_follows_both_changes_of_daylight_saving_time(
     tasks, look, cron, begin, expected, restarts
 ):
     task = tasks.task(cron=cron, timezone="Europe/Berlin")(lambda: None)
-    scheduler = None if restarts else Scheduler(tasks._store)
+    periodic = None if restarts else PeriodicJobs(tasks._store)
     start = datetime.fromisoformat(begin).timestamp()
     times = []
     for now in (start + 600 * step for step in range(18)):
         if restarts:
             task._spec.cron._period = 0, 0
         times += [datetime.fromtimestamp(now, BERLIN).isoformat(timespec="minutes")[11:]] * look(
-            now, scheduler
+            now, periodic
         )
     assert times == expected
 
@@ -125,7 +125,7 @@ def test_a_new_period_leaves_the_job_of_a_paused_task_parked(tasks, look):
 
 def test_workers_whose_clocks_disagree_do_not_enqueue_in_turns(tasks, look):
     tasks.task(every=60)(lambda: None)
-    workers = {0: Scheduler(tasks._store), YEAR: Scheduler(tasks._store)}
+    workers = {0: PeriodicJobs(tasks._store), YEAR: PeriodicJobs(tasks._store)}
     assert (
         sum(look(now + error, each) for now in range(6000, 6060, 10) for error, each in workers.items()) == 2
     )

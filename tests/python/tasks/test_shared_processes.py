@@ -10,8 +10,8 @@ import pytest
 import coterie
 from coterie._cluster.recipes.queues.messages import Consumed
 from coterie.tasks import Tasks
-from coterie.tasks._taking import Taker
-from coterie.tasks._worker import Options
+from coterie.tasks._worker.taking import Taker
+from coterie.tasks._worker.worker import Options
 from support.cluster.queue_keys import queue_key
 from support.consoles import signal_group
 from support.programs import read_program

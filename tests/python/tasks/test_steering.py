@@ -13,7 +13,7 @@ import pytest
 import coterie
 from coterie._cluster.recipes.queues.messages import Enqueue, NewJob, ReadStopping, Release, Settle
 from coterie.tasks import Fail, Postpone, Tasks, current_job
-from coterie.tasks._running import Outcome
+from coterie.tasks._process.running import Outcome
 from support.cluster.runners import any_runner_fixture  # noqa: F401 - a fixture
 from support.tasks.graphs import key_of, keys_left
 from support.tasks.tries import run_try, settler_of

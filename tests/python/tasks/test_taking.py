@@ -11,8 +11,8 @@ import pytest
 import coterie
 from coterie._cluster.recipes.queues.messages import Ahead
 from coterie.tasks import Tasks
-from coterie.tasks._draining import Drain
-from coterie.tasks._joining import Joiner
+from coterie.tasks._testing.draining import Drain
+from coterie.tasks._worker.joining import Joiner
 from support.programs import read_program
 from support.tasks.workers import shop_fixture  # noqa: F401 - a fixture
 from support.waiting import TIMEOUT, eventually

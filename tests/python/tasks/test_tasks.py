@@ -20,8 +20,8 @@ import pytest
 
 import coterie
 from coterie.tasks import Postpone, Tasks
-from coterie.tasks._running import Outcome
-from coterie.tasks._schedules import Scheduler
+from coterie.tasks._process.running import Outcome
+from coterie.tasks._worker.periodic import PeriodicJobs
 from support.cluster.runners import any_runner_fixture  # noqa: F401 - a fixture
 from support.consoles import OWN_GROUP, signal_group
 from support.programs import read_program
@@ -182,12 +182,12 @@ def test_all_workers_together_enqueue_one_job_in_each_period(
     tasks: Tasks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tasks.task(name="tick", every=60)(lambda: None)
-    workers = [Scheduler(tasks._store) for _ in range(4)]
+    workers = [PeriodicJobs(tasks._store) for _ in range(4)]
     now = [0]
     monkeypatch.setattr(time, "time", lambda: now[0])
     with ThreadPoolExecutor(4) as threads:
         for now[0], count in ((6010, 1), (6059, 0), (6060, 1), (6030, 0), (9000, 1)):
-            list(threads.map(Scheduler.enqueue_due, workers))
+            list(threads.map(PeriodicJobs.enqueue_due, workers))
             assert tasks.queue.qsize() == count
             tasks.client.kv.delete(prefix=key_of(tasks, "live/item/"))
 

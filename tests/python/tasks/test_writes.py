@@ -6,7 +6,7 @@ import pytest
 
 import coterie
 from coterie.tasks import Tasks
-from coterie.tasks._running import Outcome
+from coterie.tasks._process.running import Outcome
 from support.tasks.tries import begin, settler_of
 
 

@@ -24,7 +24,7 @@ from coterie._cluster.recipes.objects import (
 )
 from coterie._cluster.recipes.objects.errors import CannotFollowError
 from coterie._cluster.recipes.objects.fingerprints import fingerprint_of
-from coterie._cluster.recipes.pickling.copies import copy_of
+from coterie._cluster.recipes.pickling.deep_copies import copy_of
 from coterie._cluster.recipes.pickling.pickles import dumps, loads
 from coterie._cluster.recipes.pickling.shapes import ShapeError
 
@@ -127,8 +127,10 @@ def stop_snapshot_timer(monkeypatch):
 
 
 def never_wait_for_snapshots(monkeypatch):
-    patience = logs.CallLog.patience
-    monkeypatch.setattr(logs.CallLog, "patience", lambda self: 0 if self.position.behind else patience(self))
+    snapshot_timeout = logs.CallLog.snapshot_timeout
+    monkeypatch.setattr(
+        logs.CallLog, "snapshot_timeout", lambda self: 0 if self.position.behind else snapshot_timeout(self)
+    )
 
 
 def snapshot_every(monkeypatch, commands, *, at_any_size=False):
@@ -209,7 +211,7 @@ class LocalCopy:
 
     def wait_only_for_first_snapshot(self, monkeypatch):
         log = self._follower.log
-        monkeypatch.setattr(log, "patience", lambda: 0 if log.position.stored == 1 else 30)
+        monkeypatch.setattr(log, "snapshot_timeout", lambda: 0 if log.position.stored == 1 else 30)
 
 
 def intercept_rate_requests(client, intercept):

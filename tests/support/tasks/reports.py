@@ -17,11 +17,11 @@ from coterie._cluster.operations.doctor import Finding
 from coterie._cluster.recipes.queues.activity import QueueActivity
 from coterie.client import Client
 from coterie.tasks import Tasks
-from coterie.tasks._reporting import Reporter
-from coterie.tasks._running import Outcome
-from coterie.tasks._schedules import Scheduler
-from coterie.tasks._settling import Settler
-from coterie.tasks._taking import Taker
+from coterie.tasks._process.running import Outcome
+from coterie.tasks._worker.periodic import PeriodicJobs
+from coterie.tasks._worker.reporting import Reporter
+from coterie.tasks._worker.settling import Settler
+from coterie.tasks._worker.taking import Taker
 from support.waiting import TIMEOUT
 
 DONE = Outcome("done", result=b"null")
@@ -54,8 +54,8 @@ class SteppedWorker:
     ) -> None:
         store = tasks._store
         self.queue = store.worker_queue(only)
-        self.scheduler = Scheduler(store, only, keeps_runs=True)
-        self.reporter = Reporter(store, self.scheduler, self.queue, program, is_burst=burst)
+        self.periodic = PeriodicJobs(store, only, keeps_runs=True)
+        self.reporter = Reporter(store, self.periodic, self.queue, program, is_burst=burst)
         self.settler = Settler(
             store, Taker(self.queue), threading.Event(), skips_delays=True, tally=self.reporter.tally
         )
@@ -70,7 +70,7 @@ class SteppedWorker:
 
     def step(self, outcome: Outcome = DONE) -> None:
         """Enqueue what is due, run it, and report."""
-        self.scheduler.enqueue_due()
+        self.periodic.enqueue_due()
         self.run_jobs(outcome)
         self.reporter.report()
 

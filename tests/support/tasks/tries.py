@@ -4,8 +4,8 @@ import threading
 
 from coterie._cluster.recipes.queues.items import ItemState
 from coterie._cluster.recipes.queues.queues_sync import WorkItem, consumer_of
-from coterie.tasks._settling import Settler
-from coterie.tasks._taking import Taker
+from coterie.tasks._worker.settling import Settler
+from coterie.tasks._worker.taking import Taker
 
 
 def settler_of(tasks, queue):

@@ -12,40 +12,40 @@ from typing import Any
 _MODULE = "multiprocessing.resource_sharer"
 
 #: The address of a process's thread, and the number of something that can be fetched from it once.
-Ticket = tuple[object, int]
+Receipt = tuple[object, int]
 
 
-def find_ticket(duplicate: Any) -> Ticket | None:
-    """Return the ticket of a `DupFd` or a `DupSocket`, or None for any other object."""
+def find_receipt(duplicate: Any) -> Receipt | None:
+    """Return the receipt of a `DupFd` or a `DupSocket`, or None for any other object."""
     return duplicate._id if type(duplicate).__module__ == _MODULE else None
 
 
 def count_unfetched() -> int:
-    """Return how many tickets of this process are still valid."""
+    """Return how many receipts of this process are still valid."""
     return len(_sharer()._cache)
 
 
-def is_unfetched(ticket: Ticket) -> bool:
-    """Return whether a ticket of this process is still valid."""
-    return ticket[1] in _sharer()._cache
+def is_unfetched(receipt: Receipt) -> bool:
+    """Return whether a receipt of this process is still valid."""
+    return receipt[1] in _sharer()._cache
 
 
-def revoke_ticket(ticket: Ticket) -> None:
-    """Close the descriptor behind a ticket of this process, unless it has been fetched."""
-    if (entry := _sharer()._cache.pop(ticket[1], None)) is not None:
+def revoke_receipt(receipt: Receipt) -> None:
+    """Close the descriptor behind a receipt of this process, unless it has been fetched."""
+    if (entry := _sharer()._cache.pop(receipt[1], None)) is not None:
         _, close = entry
         close()
 
 
-def offer_answer(answer: Callable[[], object]) -> Ticket:
-    """Return a ticket for what `answer` returns. The thread calls it between two fetches."""
-    ticket: Ticket = _sharer().register(lambda connection, _: connection.send(answer()), lambda: None)
-    return ticket
+def offer_answer(answer: Callable[[], object]) -> Receipt:
+    """Return a receipt for what `answer` returns. The thread calls it between two fetches."""
+    receipt: Receipt = _sharer().register(lambda connection, _: connection.send(answer()), lambda: None)
+    return receipt
 
 
-def fetch_answer(ticket: Ticket) -> Any:
+def fetch_answer(receipt: Receipt) -> Any:
     """Return the answer that another process has offered."""
-    with _sharer().get_connection(ticket) as connection:
+    with _sharer().get_connection(receipt) as connection:
         return connection.recv()
 
 

@@ -19,7 +19,7 @@ from coterie._cluster.backends.keys import Keys
 from coterie._cluster.backends.server import Server
 from coterie._cluster.client.cores import PlainStep
 from coterie._cluster.client.keys import encoded
-from coterie._cluster.client.threads import first_revision
+from coterie._cluster.client.thread_primitives import first_revision
 from coterie._cluster.client.values import Key, RawEntry, RawEvent, Value
 from coterie.exceptions import CompactedError, ConfigError, RequestError, StoppedError, UnavailableError
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import NamedTuple
 
+from coterie._cluster.client.asyncio_cores import Core
 from coterie._cluster.client.bases import ClientState
 from coterie._cluster.client.cores import Capabilities
 from coterie._cluster.client.holders import Labels
 from coterie._cluster.client.keyvalue_async import KeyValue
 from coterie._cluster.client.locks_async import Lock, RecipeLock
-from coterie._cluster.client.loops import Core
 from coterie._cluster.client.values import Status, status_of
 
 

@@ -1,6 +1,6 @@
 """The interface of a client's core, which the compiled client and all backends implement.
 
-These methods block. The module `loops` derives their asyncio versions. The last positional argument of each request is
+These methods block. `asyncio_cores` derives their asyncio versions. The last positional argument of each request is
 its timeout in seconds.
 """
 
@@ -177,7 +177,7 @@ class Core(Protocol):
         limit: tuple[int, int, bool],
         cost: int,
         expects_room: bool,
-        patience: float | None,
+        max_silence: float | None,
         timeout: float,
         /,
     ) -> tuple[bool, int, int, int]:

@@ -9,12 +9,12 @@ from datetime import timedelta
 from coterie._base.exports import public
 from coterie._base.templates import alters_data
 from coterie._cluster.client.arguments import wait_timeout
+from coterie._cluster.client.asyncio_cores import Core, Hold
+from coterie._cluster.client.asyncio_primitives import first_revision, owner
 from coterie._cluster.client.bases import BaseElection
 from coterie._cluster.client.holds import lost_error, shown
 from coterie._cluster.client.kept import keep_alive, let_go
 from coterie._cluster.client.locks_async import Lost
-from coterie._cluster.client.loops import Core, Hold
-from coterie._cluster.client.tasks import first_revision, owner
 from coterie._cluster.client.values import Leader, Value, leader_of
 from coterie._cluster.client.watches_async import Watch
 from coterie.exceptions import UnavailableError, _LockUnansweredError

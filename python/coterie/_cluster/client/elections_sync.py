@@ -15,7 +15,7 @@ from coterie._cluster.client.cores import Core, Hold
 from coterie._cluster.client.holds import lost_error, shown
 from coterie._cluster.client.kept import keep_alive, let_go
 from coterie._cluster.client.locks_sync import Lost
-from coterie._cluster.client.threads import first_revision, owner
+from coterie._cluster.client.thread_primitives import first_revision, owner
 from coterie._cluster.client.values import Leader, Value, leader_of
 from coterie._cluster.client.watches_sync import Watch
 from coterie.exceptions import UnavailableError, _LockUnansweredError

@@ -9,6 +9,7 @@ from typing import Any, SupportsIndex, TypeVar, overload
 
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import whole_number
+from coterie._cluster.client.asyncio_cores import Core
 from coterie._cluster.client.bases import Requester
 from coterie._cluster.client.connections import Origin, origin_of
 from coterie._cluster.client.cores import Step, swap_condition
@@ -22,7 +23,6 @@ from coterie._cluster.client.keys import (
     pairs_of,
     range_arguments,
 )
-from coterie._cluster.client.loops import Core
 from coterie._cluster.client.transactions_async import Transaction
 from coterie._cluster.client.values import Entries, Entry, Key, Value
 from coterie.exceptions import ConfigError, RequestError

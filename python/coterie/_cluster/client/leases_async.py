@@ -9,11 +9,11 @@ from typing import Self, TypeVar
 
 from coterie._base.exports import public
 from coterie._base.templates import alters_data
+from coterie._cluster.client.asyncio_cores import Core, Hold
 from coterie._cluster.client.bases import BaseLease
 from coterie._cluster.client.holds import checked_ttl, lost_error
 from coterie._cluster.client.kept import keep_alive, let_go
 from coterie._cluster.client.locks_async import Lost
-from coterie._cluster.client.loops import Core, Hold
 from coterie._cluster.client.values import Key, Value
 from coterie.exceptions import RequestError, UnavailableError, _LockUnansweredError, _refusal_of
 

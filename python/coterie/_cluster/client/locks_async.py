@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, NoReturn, Self, TypeVar, cast
 from coterie._base.exports import public
 from coterie._base.templates import alters_data
 from coterie._cluster.client.arguments import checked_name, refused, wait_timeout, whole_number
+from coterie._cluster.client.asyncio_cores import Core, Hold
+from coterie._cluster.client.asyncio_primitives import OPERATORS_WAIT, Scopes, owner
 from coterie._cluster.client.bases import BaseLock, BaseLost, Reentrance
 from coterie._cluster.client.deadlocks import HeldLocks
 from coterie._cluster.client.holders import Labels
 from coterie._cluster.client.holds import checked_ttl, lock_timeout, lost_error, shown, timeout_error
 from coterie._cluster.client.kept import keep_alive, let_go
-from coterie._cluster.client.loops import Core, Hold
-from coterie._cluster.client.tasks import OPERATORS_WAIT, Scopes, owner
 from coterie._cluster.client.values import Key
 from coterie.exceptions import CoterieError, RequestError, _LockUnansweredError
 

@@ -20,7 +20,7 @@ from coterie._cluster.client.deadlocks import HeldLocks
 from coterie._cluster.client.holders import Labels
 from coterie._cluster.client.holds import checked_ttl, lock_timeout, lost_error, shown, timeout_error
 from coterie._cluster.client.kept import keep_alive, let_go
-from coterie._cluster.client.threads import OPERATORS_WAIT, Scopes, owner
+from coterie._cluster.client.thread_primitives import OPERATORS_WAIT, Scopes, owner
 from coterie._cluster.client.values import Key
 from coterie.exceptions import CoterieError, RequestError, _LockUnansweredError
 

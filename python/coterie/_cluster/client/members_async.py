@@ -7,10 +7,10 @@ from datetime import timedelta
 
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import address as checked_address, text
+from coterie._cluster.client.asyncio_cores import Core
+from coterie._cluster.client.asyncio_primitives import sleep
 from coterie._cluster.client.bases import Requester
-from coterie._cluster.client.loops import Core
 from coterie._cluster.client.membership import Change, MemberName, Retries, id_among, name_leader
-from coterie._cluster.client.tasks import sleep
 from coterie._cluster.client.values import MemberInfo, members_of
 from coterie.exceptions import ConfigError, NotLeaderError, RequestError
 

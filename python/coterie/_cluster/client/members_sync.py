@@ -11,7 +11,7 @@ from coterie._cluster.client.arguments import address as checked_address, text
 from coterie._cluster.client.bases import Requester
 from coterie._cluster.client.cores import Core
 from coterie._cluster.client.membership import Change, MemberName, Retries, id_among, name_leader
-from coterie._cluster.client.threads import sleep
+from coterie._cluster.client.thread_primitives import sleep
 from coterie._cluster.client.values import MemberInfo, members_of
 from coterie.exceptions import ConfigError, NotLeaderError, RequestError
 

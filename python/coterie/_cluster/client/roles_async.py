@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from coterie._base.exports import public
+from coterie._cluster.client.asyncio_cores import Core
 from coterie._cluster.client.cores import Capabilities
 from coterie._cluster.client.keyvalue_async import KeyValue
-from coterie._cluster.client.loops import Core
 from coterie._cluster.client.rules import ROLES_KEY, Prefixes, Rights, Rules, rules_for
 from coterie.exceptions import ConfigError
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 
 from coterie._base.exports import public
-from coterie._cluster.client.loops import Core
+from coterie._cluster.client.asyncio_cores import Core
 from coterie._cluster.client.steps import Conditional
 from coterie._cluster.client.values import TransactionResult
 

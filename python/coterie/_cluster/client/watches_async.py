@@ -8,9 +8,9 @@ from typing import Self
 
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import wait_timeout
+from coterie._cluster.client.asyncio_cores import WatchCore
 from coterie._cluster.client.bases import BaseWatch
 from coterie._cluster.client.keys import RECIPES
-from coterie._cluster.client.loops import WatchCore
 from coterie._cluster.client.values import Event, RawEvent, events_of
 
 

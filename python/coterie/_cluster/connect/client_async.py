@@ -16,6 +16,14 @@ from coterie._base import deferred, simulated
 from coterie._base.durations import in_seconds
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import File, refused, text, whole_number
+from coterie._cluster.client.asyncio_cores import Core
+from coterie._cluster.client.asyncio_primitives import (
+    Shared,
+    adapt_core,
+    at_loop_end,
+    first_revision,
+    has_loop_ended,
+)
 from coterie._cluster.client.bases import Reentrance
 from coterie._cluster.client.connections import (
     Connection,
@@ -31,10 +39,8 @@ from coterie._cluster.client.holders import QUEUES_PREFIX, lock_infos
 from coterie._cluster.client.keys import around_recipes, encoded, prefix_of, watched_keys
 from coterie._cluster.client.leases_async import KeyLease, open_lease
 from coterie._cluster.client.locks_async import Lock, RLock, RWLock, Semaphore
-from coterie._cluster.client.loops import Core
 from coterie._cluster.client.members_async import Members
 from coterie._cluster.client.roles_async import Roles
-from coterie._cluster.client.tasks import Shared, adapt_core, at_loop_end, first_revision, has_loop_ended
 from coterie._cluster.client.values import Key, LockInfo, Status
 from coterie._cluster.client.watches_async import Watch
 from coterie._cluster.connect.directories import LocalDirectory
@@ -42,8 +48,8 @@ from coterie._cluster.connect.environment import DEFAULTS
 from coterie._cluster.connect.following_cores import open_following
 from coterie._cluster.connect.hosted_async import open_hosted
 from coterie._cluster.connect.urls import capabilities_of, open_core, origin_for
-from coterie._cluster.recipes.copies import at_fork, start_over
 from coterie._cluster.recipes.followers_async import Source, flush_all
+from coterie._cluster.recipes.local_copies import at_fork, start_over
 from coterie.exceptions import RequestError
 
 if TYPE_CHECKING:
@@ -402,7 +408,7 @@ class Client(BaseClient):
         RequestError
             If the backend has no keys that expire.
         """
-        from coterie._cluster.recipes.rate_limits_async import RateLimit
+        from coterie._cluster.recipes.rate_limits.limits_async import RateLimit
 
         return RateLimit(self, name, n, per)
 

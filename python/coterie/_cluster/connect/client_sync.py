@@ -35,7 +35,13 @@ from coterie._cluster.client.leases_sync import KeyLease, open_lease
 from coterie._cluster.client.locks_sync import Lock, RLock, RWLock, Semaphore
 from coterie._cluster.client.members_sync import Members
 from coterie._cluster.client.roles_sync import Roles
-from coterie._cluster.client.threads import Shared, adapt_core, at_loop_end, first_revision, has_loop_ended
+from coterie._cluster.client.thread_primitives import (
+    Shared,
+    adapt_core,
+    at_loop_end,
+    first_revision,
+    has_loop_ended,
+)
 from coterie._cluster.client.values import Key, LockInfo, Status
 from coterie._cluster.client.watches_sync import Watch
 from coterie._cluster.connect.directories import LocalDirectory
@@ -43,8 +49,8 @@ from coterie._cluster.connect.environment import DEFAULTS
 from coterie._cluster.connect.following_cores import open_following
 from coterie._cluster.connect.hosted_sync import open_hosted
 from coterie._cluster.connect.urls import capabilities_of, open_core, origin_for
-from coterie._cluster.recipes.copies import at_fork, start_over
 from coterie._cluster.recipes.followers_sync import Source, flush_all
+from coterie._cluster.recipes.local_copies import at_fork, start_over
 from coterie.exceptions import RequestError
 
 if TYPE_CHECKING:
@@ -397,7 +403,7 @@ class Client(BaseClient):
         RequestError
             If the backend has no keys that expire.
         """
-        from coterie._cluster.recipes.rate_limits_sync import RateLimit
+        from coterie._cluster.recipes.rate_limits.limits_sync import RateLimit
 
         return RateLimit(self, name, n, per)
 

@@ -6,9 +6,9 @@ import functools
 from typing import TYPE_CHECKING, cast
 
 from coterie._cluster.client.arguments import seconds
+from coterie._cluster.client.asyncio_cores import Core
+from coterie._cluster.client.asyncio_primitives import adapt_core, run_blocking
 from coterie._cluster.client.connections import Origin
-from coterie._cluster.client.loops import Core
-from coterie._cluster.client.tasks import adapt_core, run_blocking
 from coterie._cluster.connect.directories import LocalDirectory
 from coterie._cluster.connect.urls import open_core
 

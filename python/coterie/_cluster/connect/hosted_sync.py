@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, cast
 from coterie._cluster.client.arguments import seconds
 from coterie._cluster.client.connections import Origin
 from coterie._cluster.client.cores import Core
-from coterie._cluster.client.threads import adapt_core, run_blocking
+from coterie._cluster.client.thread_primitives import adapt_core, run_blocking
 from coterie._cluster.connect.directories import LocalDirectory
 from coterie._cluster.connect.urls import open_core
 

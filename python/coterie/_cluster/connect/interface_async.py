@@ -19,7 +19,7 @@ from coterie._cluster.recipes.barriers_async import ClusterBarrier
 from coterie._cluster.recipes.mirrors_async import Mirror
 from coterie._cluster.recipes.objects.objects_async import SharedObject
 from coterie._cluster.recipes.queues.queues_async import WorkItem, WorkQueue
-from coterie._cluster.recipes.rate_limits_async import RateLimit
+from coterie._cluster.recipes.rate_limits.limits_async import RateLimit
 from coterie._cluster.recipes.services_async import Service
 from coterie._cluster.recipes.shards.calls_async import Shard
 from coterie._cluster.recipes.shards.shards_async import Shards

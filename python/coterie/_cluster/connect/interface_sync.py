@@ -20,7 +20,7 @@ from coterie._cluster.recipes.barriers_sync import ClusterBarrier
 from coterie._cluster.recipes.mirrors_sync import Mirror
 from coterie._cluster.recipes.objects.objects_sync import SharedObject
 from coterie._cluster.recipes.queues.queues_sync import WorkItem, WorkQueue
-from coterie._cluster.recipes.rate_limits_sync import RateLimit
+from coterie._cluster.recipes.rate_limits.limits_sync import RateLimit
 from coterie._cluster.recipes.services_sync import Service
 from coterie._cluster.recipes.shards.calls_sync import Shard
 from coterie._cluster.recipes.shards.shards_sync import Shards

@@ -17,7 +17,7 @@ from coterie._base.exits import last_at_exit
 from coterie._base.ports import free_ports
 from coterie._base.system import at_fork, ownership
 from coterie._cluster.client.connections import opening
-from coterie._cluster.client.threads import try_spawn
+from coterie._cluster.client.thread_primitives import try_spawn
 from coterie._cluster.connect import history_bounds
 from coterie._cluster.connect.directories import LocalDirectory, is_locked, loopback
 from coterie._cluster.connect.hosting import may_host

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from coterie._cluster.recipes.caches.interface_async import CachedFunction
     from coterie._cluster.recipes.mirrors_async import Mirror
     from coterie._cluster.recipes.queues.queues_async import WorkQueue
-    from coterie._cluster.recipes.rate_limits_async import RateLimit
+    from coterie._cluster.recipes.rate_limits.limits_async import RateLimit
     from coterie._cluster.recipes.services_async import Service
     from coterie._cluster.recipes.shards.shards_async import Shards
 

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from coterie._cluster.recipes.caches.interface_sync import CachedFunction
     from coterie._cluster.recipes.mirrors_sync import Mirror
     from coterie._cluster.recipes.queues.queues_sync import WorkQueue
-    from coterie._cluster.recipes.rate_limits_sync import RateLimit
+    from coterie._cluster.recipes.rate_limits.limits_sync import RateLimit
     from coterie._cluster.recipes.services_sync import Service
     from coterie._cluster.recipes.shards.shards_sync import Shards
 

@@ -14,11 +14,11 @@ from typing import Any, Self
 from coterie._base.awaitables import POLL_INTERVAL, in_thread
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import seconds
+from coterie._cluster.client.asyncio_primitives import ClientCore
 from coterie._cluster.client.contexts_sync import context_of
 from coterie._cluster.client.kept import keep_with_core, let_go_of_core
 from coterie._cluster.client.members_async import Members
 from coterie._cluster.client.members_sync import Members as BlockingMembers
-from coterie._cluster.client.tasks import ClientCore
 from coterie._cluster.connect.client_async import Client
 from coterie._cluster.member import member as blocking
 from coterie._cluster.member.embedded import EmbeddedHost, open_embedded

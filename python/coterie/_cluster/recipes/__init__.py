@@ -5,13 +5,10 @@ serve both clients.
 
 - `barriers_async` and `arrivals`: processes that wait for each other.
 - `mirrors_async` and `mirror_views`: read-only local copies of the keys with a prefix.
-- `rate_limits_async` and `rates`: at most so many units in a period. `rate_decisions_async` asks the store, and
-  `rate_waiters_async` waits. Both line up a client's callers with `rate_lines_async`.
-- `rate_storage_async` and `outages_async`: the storage for the package `limits`.
 - `services_async`, `rosters` and `offers`: the addresses of the processes that offer a service.
-- `objects`, `counters`, `caches`, `queues`, `shards` and `transactions`.
+- `objects`, `counters`, `caches`, `queues`, `rate_limits`, `shards` and `transactions`.
 
-Most recipes are built on `followers_async` and `copies`: a local copy of some keys, which a watch keeps current.
+Most recipes are built on `followers_async` and `local_copies`: a local copy of some keys, which a watch keeps current.
 With `inherited_async`, it goes on in a forked child.
 Shared objects and caches store their values with `pickling`.
 """

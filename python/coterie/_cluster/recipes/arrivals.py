@@ -13,7 +13,7 @@ from coterie._cluster.client.arguments import refused, whole_number
 from coterie._cluster.client.cores import STEPS_MAX
 from coterie._cluster.client.keys import prefix_of
 from coterie._cluster.client.values import Entries, Entry, Event
-from coterie._cluster.recipes.copies import View
+from coterie._cluster.recipes.local_copies import View
 from coterie.exceptions import ConfigError
 
 # Opening the barrier takes a single transaction, which deletes every participant's key and sets one more key.

@@ -10,13 +10,13 @@ from datetime import timedelta
 
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import wait_timeout
+from coterie._cluster.client.asyncio_primitives import Mutex
 from coterie._cluster.client.contexts_async import Context
 from coterie._cluster.client.holds import checked_ttl
 from coterie._cluster.client.leases_async import RecipeLease, open_lease
-from coterie._cluster.client.tasks import Mutex
 from coterie._cluster.recipes.arrivals import Arrivals
-from coterie._cluster.recipes.copies import Uncopied
 from coterie._cluster.recipes.followers_async import Follower
+from coterie._cluster.recipes.local_copies import Uncopied
 from coterie.exceptions import LockTimeoutError, UnknownOutcomeError
 
 

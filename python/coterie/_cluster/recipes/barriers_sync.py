@@ -14,10 +14,10 @@ from coterie._cluster.client.arguments import wait_timeout
 from coterie._cluster.client.contexts_sync import Context
 from coterie._cluster.client.holds import checked_ttl
 from coterie._cluster.client.leases_sync import RecipeLease, open_lease
-from coterie._cluster.client.threads import Mutex
+from coterie._cluster.client.thread_primitives import Mutex
 from coterie._cluster.recipes.arrivals import Arrivals
-from coterie._cluster.recipes.copies import Uncopied
 from coterie._cluster.recipes.followers_sync import Follower
+from coterie._cluster.recipes.local_copies import Uncopied
 from coterie.exceptions import LockTimeoutError, UnknownOutcomeError
 
 

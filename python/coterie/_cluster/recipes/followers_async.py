@@ -1,4 +1,4 @@
-"""Keeps local copies of keys current. The module `copies` has the parts that do not wait."""
+"""Keeps local copies of keys current. `local_copies` has the parts that do not wait."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from functools import cached_property
 from typing import Any, NamedTuple, Self, TypeVarTuple, cast
 
 from coterie._cluster.client.arguments import request_timeout
+from coterie._cluster.client.asyncio_cores import Core, WatchCore
+from coterie._cluster.client.asyncio_primitives import Condition, sleep, spawn
 from coterie._cluster.client.connections import Connection, origin_of
 from coterie._cluster.client.contexts_async import BaseClient, context_of
 from coterie._cluster.client.cores import OUTAGES, STEPS_MAX
 from coterie._cluster.client.keyvalue_async import KeyValue
-from coterie._cluster.client.loops import Core, WatchCore
-from coterie._cluster.client.tasks import Condition, sleep, spawn
 from coterie._cluster.client.values import RawEvent
-from coterie._cluster.recipes import copies
-from coterie._cluster.recipes.copies import Linger, LocalCopy, ReplaceableWatch, all_copies
+from coterie._cluster.recipes import local_copies
+from coterie._cluster.recipes.local_copies import Linger, LocalCopy, ReplaceableWatch, all_copies
 from coterie.exceptions import (
     AuthError,
     CompactedError,
@@ -217,7 +217,9 @@ async def _apply_events(
         failure: CoterieError | None = None
         linger.end_if_due()
         try:
-            if (batch := await cast("WatchCore", watch.core).next(copies.LINGER if lingers else None)) == []:
+            if (
+                batch := await cast("WatchCore", watch.core).next(local_copies.LINGER if lingers else None)
+            ) == []:
                 continue
         except CoterieError as error:
             batch = None

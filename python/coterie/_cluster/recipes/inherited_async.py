@@ -5,11 +5,11 @@ from __future__ import annotations
 import os
 import threading
 
+from coterie._cluster.client.asyncio_primitives import OPERATORS_WAIT, spawn
 from coterie._cluster.client.connections import origin_of
 from coterie._cluster.client.contexts_async import Context
-from coterie._cluster.client.tasks import OPERATORS_WAIT, spawn
-from coterie._cluster.recipes.copies import View
 from coterie._cluster.recipes.followers_async import Follower
+from coterie._cluster.recipes.local_copies import View
 from coterie.exceptions import CoterieError, StoppedError
 
 #: The first use in a forked child waits this many seconds for the current keys. After that, it gets the parent's, until

@@ -9,7 +9,7 @@ from typing import Any, NoReturn
 from coterie._cluster.client.holds import shown
 from coterie._cluster.client.keys import RECIPES, around_recipes
 from coterie._cluster.client.values import Entries, Event, Key
-from coterie._cluster.recipes.copies import LocalCopy, Uncopied, View
+from coterie._cluster.recipes.local_copies import LocalCopy, Uncopied, View
 from coterie.exceptions import CoterieError, StoppedError
 
 

@@ -16,7 +16,7 @@ from coterie._cluster.client.connections import origin_of
 from coterie._cluster.client.holds import checked_ttl
 from coterie._cluster.client.keys import prefix_of
 from coterie._cluster.client.values import Entries, Entry, Event
-from coterie._cluster.recipes.copies import AnyContext, LocalCopy, Uncopied
+from coterie._cluster.recipes.local_copies import AnyContext, LocalCopy, Uncopied
 from coterie._cluster.recipes.offers import offer_of
 from coterie.exceptions import ConfigError, CoterieError, StoppedError, UnknownNodeError, _refusal_of
 from coterie.ring._following import accepting_overlap

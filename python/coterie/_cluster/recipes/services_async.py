@@ -13,13 +13,13 @@ from typing import NamedTuple, Self
 from coterie._base.address import safe_repr
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import refused, text
+from coterie._cluster.client.asyncio_primitives import OPERATORS_WAIT, Mutex, sleep, spawn
 from coterie._cluster.client.contexts_async import Context
 from coterie._cluster.client.leases_async import RecipeLease, open_lease
-from coterie._cluster.client.tasks import OPERATORS_WAIT, Mutex, sleep, spawn
 from coterie._cluster.client.values import RawEvent
-from coterie._cluster.recipes.copies import all_copies
 from coterie._cluster.recipes.followers_async import Closing, Follower
 from coterie._cluster.recipes.inherited_async import RESUME_TIMEOUT
+from coterie._cluster.recipes.local_copies import all_copies
 from coterie._cluster.recipes.offers import key_suffix
 from coterie._cluster.recipes.rosters import Balancer, BaseService, ServiceCopy, log
 from coterie.exceptions import AuthError, CoterieError, RequestError, StoppedError

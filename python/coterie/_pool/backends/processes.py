@@ -59,7 +59,7 @@ class ProcessBackend(LocalBackend):
 
     def _choose_starter(self, previous: Backend | None = None, *, is_reserve: bool = False) -> None:
         # The pools of joblib and of bags get all their globals with each call, or last for only one call.
-        if self.options.peer.inherits_state and kernels.cell() is not None:
+        if self.options.conventions.inherits_state and kernels.cell() is not None:
             from coterie._pool.notebook.cells import CellWorkers  # only notebooks need it
 
             replaced = None if previous is None else previous.notebook
@@ -83,7 +83,7 @@ class ProcessBackend(LocalBackend):
         if self.notebook is not None:
             self.notebook.begin(self.host.starter)
         else:
-            self.host.starter.main.checks_conflicts = self.options.peer.inherits_state
+            self.host.starter.main.checks_conflicts = self.options.conventions.inherits_state
         super().start()
         self._relay.listen()
 

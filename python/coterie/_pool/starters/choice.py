@@ -78,14 +78,14 @@ def _start_by_context(options: PoolOptions, setup: WorkerSetup, relay: Relay, wa
 
     spawning = options.context or multiprocessing.get_context("spawn" if way == FRESH else way)
     starter: Starter = ByContext(spawning, setup, kind, relay, options.interpreter)
-    has_script = isinstance(starter.main, ImportedNamespace) and not options.peer.copies_script
+    has_script = isinstance(starter.main, ImportedNamespace) and not options.conventions.copies_script
     # A notebook's workers follow the program's changes, however they start.
-    is_notebook = kernels.cell() is not None and options.peer.inherits_state
+    is_notebook = kernels.cell() is not None and options.conventions.inherits_state
     if options.settings is not True or (_replaces_workers(options) and chosen_method(options.context) != way):
         setup.settings = _dump_settings(options, has_script=has_script)
     elif is_notebook:
         setup.settings = _dump_settings(options, "they are not forked", has_script=has_script)
-    if options.peer.copies_script:
+    if options.conventions.copies_script:
         from coterie._serialization.copied import CopiedNamespace  # cloudpickle loads slowly
 
         starter.main = CopiedNamespace(starter.main, is_compared=options.settings is True)
@@ -103,7 +103,7 @@ def _dump_settings(options: PoolOptions, reason: str = "", *, has_script: bool) 
     )  # slow to import
 
     main = GuardedMain() if has_script else None
-    return pickle.dumps(record_program(options.settings, main, Policy(options.peer.call, reason)))
+    return pickle.dumps(record_program(options.settings, main, Policy(options.conventions.call, reason)))
 
 
 def _first_way(options: PoolOptions) -> str:

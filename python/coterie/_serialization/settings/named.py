@@ -12,7 +12,7 @@ from typing import Any
 
 from coterie._base.inspection.objects import read_namespace
 from coterie._base.inspection.origins import is_user_code
-from coterie._serialization.settings.copies import is_fillable
+from coterie._serialization.settings.copier import is_fillable
 from coterie._serialization.settings.values import DEFINITIONS, is_filled_getter, read_parts
 from coterie.exceptions import ConfigError
 

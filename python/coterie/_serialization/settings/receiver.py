@@ -12,7 +12,7 @@ from typing import Any
 
 from coterie._base.contexts import contextmanager
 from coterie._serialization.settings.comparison import Comparison, Expected
-from coterie._serialization.settings.copies import Counterparts
+from coterie._serialization.settings.copier import Counterparts
 from coterie._serialization.settings.digests import Variable, digest_global
 from coterie._serialization.settings.libraries import (
     Option,

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from coterie._serialization.namespaces import WorkerNamespace
-from coterie._serialization.settings.copies import Copier
+from coterie._serialization.settings.copier import Copier
 from coterie._serialization.settings.libraries import ACCESSORS, Option, is_django_ready, read_options
 from coterie._serialization.settings.named import (
     find_named_variables,

@@ -14,7 +14,7 @@ from coterie._serialization import by_value, introspection
 from coterie._serialization.fingerprints import ATOMS, is_generator
 from coterie._serialization.namespaces import WorkerNamespace
 from coterie._serialization.reducing import Reduction, UnpickledAsCall
-from coterie._serialization.settings.copies import Copier, Counterparts, Reference
+from coterie._serialization.settings.copier import Copier, Counterparts, Reference
 from coterie._serialization.settings.digests import digest_value
 from coterie._serialization.settings.places import Place
 from coterie._serialization.settings.values import (

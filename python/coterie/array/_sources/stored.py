@@ -14,11 +14,10 @@ from typing import Any
 
 import numpy as np
 
-from coterie._base.borrowed import xarray as borrowed_xarray
+from coterie._base.borrowed import netcdf_chunks, xarray as borrowed_xarray
 from coterie.array._core import chunking
 from coterie.array._core.types import Chunks, NDArray
 from coterie.array._core.validation import is_from
-from coterie.array._sources import netcdf_chunks
 
 # A single lock for all HDF5 and netCDF files, because the libraries are not thread-safe even across different
 # files. h5py's own lock is not enough: netCDF4 and PyTables have none, and all three may share one copy of

@@ -8,7 +8,7 @@ import pytest
 
 import coterie
 from coterie import _coterie
-from coterie._cluster.client import loops
+from coterie._cluster.client import asyncio_cores
 from coterie._cluster.client.cores import Core
 from coterie._cluster.connect.urls import capabilities_of, open_core
 
@@ -21,7 +21,7 @@ def test_the_protocol_declares_each_method_of_the_compiled_client() -> None:
     assert methods_of(Core) == methods_of(_coterie.ClientCore) - {"cork", "memory", "network"}
 
 
-@pytest.mark.parametrize("kind", [loops.ClientCore, loops.BackendCore])
+@pytest.mark.parametrize("kind", [asyncio_cores.ClientCore, asyncio_cores.BackendCore])
 def test_an_asyncio_core_has_each_method_but_backup(kind: type) -> None:
     assert methods_of(Core) - methods_of(kind) == {
         "backup",

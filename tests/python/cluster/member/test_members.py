@@ -56,6 +56,7 @@ def test_a_new_cluster_outlives_its_first_leader_at_once() -> None:
             cluster.kill(cluster.leader)
             with cluster.connect(timeout=TIMEOUT) as client:
                 client.kv["x"] = "1"
+                assert client.kv["x"] == b"1"
 
 
 @pytest.mark.slow

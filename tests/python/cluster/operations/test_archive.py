@@ -497,7 +497,9 @@ def test_a_standby_waits_and_takes_over_while_the_store_is_full(tmp_path: Path) 
 
 
 @pytest.mark.slow
-def test_an_archive_knows_its_cluster_after_all_keys_were_deleted_in_its_absence(archived: Archive) -> None:
+def test_an_archive_knows_its_cluster_after_all_keys_were_deleted_in_its_absence(
+    archived: Archive, tmp_path: Path
+) -> None:
     archived.start()
     archived.catch_up()
     archived.stop()
@@ -505,6 +507,7 @@ def test_an_archive_knows_its_cluster_after_all_keys_were_deleted_in_its_absence
     archived.member.kv.delete(prefix="coterie/")
     archived.start()
     archived.catch_up()
+    assert archived.restored(tmp_path / "restored")[b"marker"] == archived.member.kv["marker"]
 
 
 @pytest.mark.slow

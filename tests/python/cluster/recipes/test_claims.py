@@ -22,7 +22,7 @@ import pytest
 import coterie
 import coterie.aio
 from coterie import _coterie
-from coterie._cluster.recipes import copies
+from coterie._cluster.recipes import local_copies
 from coterie._cluster.recipes.queues import watches_sync as watches
 from coterie._cluster.recipes.queues.items import ItemState
 from coterie._cluster.recipes.queues.messages import ReadHeld, Settle, Take, TakenJob
@@ -254,7 +254,7 @@ def test_a_full_store_counts_tries_and_keeps_failures(tmp_path: Path) -> None:
 def test_a_consumer_waits_again_after_each_backlog_and_leaves_nothing(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(copies, "LINGER", 0.05)
+    monkeypatch.setattr(local_copies, "LINGER", 0.05)
     before = set(threading.enumerate())
     for _ in range(3):
         jobs = with_backlog(client)

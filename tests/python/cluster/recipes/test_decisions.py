@@ -10,7 +10,7 @@ import pytest
 
 import coterie
 from coterie._cluster.client.values import Entries, Entry, Event
-from coterie._cluster.recipes.copies import ReplaceableWatch
+from coterie._cluster.recipes.local_copies import ReplaceableWatch
 from coterie._cluster.recipes.objects import histories, records
 from coterie._cluster.recipes.objects.logs import CallLog, Effects
 from coterie._cluster.recipes.objects.outbox import Writer
@@ -126,7 +126,7 @@ def test_other_code_is_behind_until_it_loads_a_snapshot_and_then_applies_the_lat
     assert not new.position.has_reached(world.revision)
     assert not new.outbox.may_write()
     new.check_behind()
-    world.now += new.patience() + 1
+    world.now += new.snapshot_timeout() + 1
     with pytest.raises(coterie.StoppedError, match="other code"):
         new.check_behind()
     parts = world.announce(old.snapshots.snapshot())

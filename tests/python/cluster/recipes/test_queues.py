@@ -20,7 +20,7 @@ import pytest
 
 import coterie
 import coterie.aio
-from coterie._cluster.recipes import copies
+from coterie._cluster.recipes import local_copies
 from coterie._cluster.recipes.queues.consumers_async import QueueConsumer
 from coterie._cluster.recipes.queues.items import ItemState
 from coterie._cluster.recipes.queues.messages import Settle, Take
@@ -346,7 +346,7 @@ def test_an_item_that_a_closing_client_gave_back_is_not_reported_as_lost() -> No
 def test_queues_that_nobody_refers_to_leave_nothing(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(copies, "LINGER", 0.05)
+    monkeypatch.setattr(local_copies, "LINGER", 0.05)
     client, before = connect(), set(threading.enumerate())
     for number in range(10):
         client.queue(f"reply-{number}").put("answer")

@@ -43,7 +43,7 @@ class Client:
 """
 
 
-# These are each process's own where the peer imports too.
+# These are each process's own where multiprocessing imports too.
 NO_SETTINGS = {
     "added",
     "cached",

@@ -1,4 +1,4 @@
-"""Where the peer imports too, ordinary modules run, and a changed setting is refused."""
+"""Where multiprocessing imports too, ordinary modules run, and a changed setting is refused."""
 
 import json
 import sys

@@ -14,12 +14,12 @@ from typing import Any
 
 from coterie._base.simulated import PerProcess
 from coterie._cluster.client.arguments import refused, seconds
+from coterie._cluster.client.asyncio_primitives import OPERATORS_WAIT, owner, sleep, try_spawn
 from coterie._cluster.client.contexts_async import BaseClient, Context, context_of
 from coterie._cluster.client.cores import OUTAGES, STEPS_MAX
 from coterie._cluster.client.keys import prefix_of
 from coterie._cluster.client.locks_async import RecipeLock
 from coterie._cluster.client.rules import NO_RECORDS
-from coterie._cluster.client.tasks import OPERATORS_WAIT, owner, sleep, try_spawn
 from coterie._cluster.recipes.caches import results
 from coterie._cluster.recipes.caches.budgets import Budget, size_of
 from coterie._cluster.recipes.caches.results import Cache, CachedCall, Keys, Stored, log

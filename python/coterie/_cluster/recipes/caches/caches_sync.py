@@ -20,7 +20,7 @@ from coterie._cluster.client.cores import OUTAGES, STEPS_MAX
 from coterie._cluster.client.keys import prefix_of
 from coterie._cluster.client.locks_sync import RecipeLock
 from coterie._cluster.client.rules import NO_RECORDS
-from coterie._cluster.client.threads import OPERATORS_WAIT, owner, sleep, try_spawn
+from coterie._cluster.client.thread_primitives import OPERATORS_WAIT, owner, sleep, try_spawn
 from coterie._cluster.recipes.caches import results
 from coterie._cluster.recipes.caches.budgets import Budget, size_of
 from coterie._cluster.recipes.caches.results import Cache, CachedCall, Keys, Stored, log

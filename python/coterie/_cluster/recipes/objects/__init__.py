@@ -9,7 +9,7 @@ From the program to the cluster:
   client, they return a coroutine from `pending`.
 - `calls_async`, `changes_async` and `object_copies`: all requests, waiting and locking.
 - `logs`: a `CallLog` follows the log's keys. Its parts are in `positions`, `outbox`, `snapshots` and `reads`.
-- `states`: a `StateLog` follows a stored state. Its parts are in `attempts` and `turns`. `class_attributes` and
+- `states`: a `StateLog` follows a stored state. Its parts are in `attempts` and `write_order`. `class_attributes` and
   `identities` refuse a call whose effect a pickle would lose.
 - `replicas`: a `Replica` holds the state. Its parts are in `definitions`, `encoding`, `histories`, `migrations`,
   `outlines` and `results`.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 
 from coterie._base.inspection.objects import slots_of
-from coterie._cluster.recipes.pickling.copies import IMMUTABLE
+from coterie._cluster.recipes.pickling.deep_copies import IMMUTABLE
 from coterie._cluster.recipes.pickling.pickles import grafted
 
 

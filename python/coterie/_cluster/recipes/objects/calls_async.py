@@ -8,8 +8,8 @@ from typing import Self
 
 from coterie._base import simulated
 from coterie._cluster.client.arguments import check_not_applying
+from coterie._cluster.client.asyncio_primitives import Mutex, Reply, owner, run_later, spawn, try_spawn
 from coterie._cluster.client.contexts_async import Context
-from coterie._cluster.client.tasks import Mutex, Reply, owner, run_later, spawn, try_spawn
 from coterie._cluster.client.transactions_async import Transaction
 from coterie._cluster.client.values import Entries, RawEvent
 from coterie._cluster.recipes.followers_async import Follower, delete_each, persist
@@ -131,7 +131,9 @@ class ObjectFollower(ObjectCopy, Follower):
         """Wait until the copy contains all calls up to `revision`, which must be a revision that changed the log."""
         with self.changed:
             if not self.log.position.has_reached(revision):
-                await self.wait_until(lambda: self.log.position.has_reached(revision), self.log.patience())
+                await self.wait_until(
+                    lambda: self.log.position.has_reached(revision), self.log.snapshot_timeout()
+                )
             self._check_running()
             if self.log.position.has_reached(revision):
                 return

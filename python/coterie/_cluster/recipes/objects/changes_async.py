@@ -9,7 +9,7 @@ from typing import Self
 
 from coterie._base.interrupts import Uninterrupted
 from coterie._cluster.client.arguments import check_not_applying
-from coterie._cluster.client.tasks import sleep, try_spawn
+from coterie._cluster.client.asyncio_primitives import sleep, try_spawn
 from coterie._cluster.client.values import RawEvent
 from coterie._cluster.recipes.objects.attempts import Base, Change, RefusedError, attempt
 from coterie._cluster.recipes.objects.calls_async import ObjectFollower
@@ -117,8 +117,8 @@ class StateFollower(ObjectFollower):
                     await self._wait_for_turn(time.monotonic() - started)
                 is_current = True
         finally:
-            if (ticket := self.log.turns.own) is not None:
-                self.log.turns.own = None
+            if (ticket := self.log.order.own) is not None:
+                self.log.order.own = None
                 try_spawn(self._delete_ticket, ticket)
 
     async def _base(self) -> Base:
@@ -182,32 +182,32 @@ class StateFollower(ObjectFollower):
     async def handle(self, batch: list[RawEvent] | None, failure: CoterieError | None) -> bool:
         goes_on = await super().handle(batch, failure)
         # If all waiting processes woke up for each change, they would take the CPUs from the one that makes it.
-        if goes_on and self.log.turns.is_far_back():
+        if goes_on and self.log.order.is_far_back():
             await sleep(_EVENT_INTERVAL)
         return goes_on
 
     async def _wait_for_turn(self, seconds: float) -> None:
         """Wait until the copy is current, and this process may write. `seconds` is how long its attempt has taken."""
-        turns = self.log.turns
-        if self.log.header is None or turns.has_ticket():
+        order = self.log.order
+        if self.log.header is None or order.has_ticket():
             await self.update()
         else:
             started = time.monotonic()
-            ticket = self._transaction().put(self.log.new_ticket(), turns.ticket_for(seconds))
+            ticket = self._transaction().put(self.log.new_ticket(), order.ticket_for(seconds))
             if not (result := await ticket.commit()):
                 raise self.log.deletion()
             seconds += time.monotonic() - started  # the attempt may have ended before its request
             await self._wait_for_revision(result.revision)
         while True:
             with self.changed:
-                while self.failure is None and (delay := turns.delay(seconds)) > 0:
+                while self.failure is None and (delay := order.delay(seconds)) > 0:
                     await self.changed.wait(delay)
-                overdue = turns.first()
+                overdue = order.first()
                 if (
                     self.failure is not None
                     or overdue is None
-                    or overdue == turns.own
-                    or not turns.has_ticket()
+                    or overdue == order.own
+                    or not order.has_ticket()
                 ):
                     return
             await self._delete_ticket(overdue)
@@ -215,4 +215,4 @@ class StateFollower(ObjectFollower):
     async def _delete_ticket(self, key: bytes) -> None:
         await self.kv.delete(key)
         with self.changed:
-            self.log.turns.remove(key)
+            self.log.order.remove(key)

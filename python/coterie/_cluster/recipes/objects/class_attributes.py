@@ -11,7 +11,7 @@ from enum import Enum
 from typing import Any, Final
 
 from coterie._cluster.recipes.objects.outlines import Outline, is_equal
-from coterie._cluster.recipes.pickling.copies import IMMUTABLE
+from coterie._cluster.recipes.pickling.deep_copies import IMMUTABLE
 from coterie._cluster.recipes.pickling.read_only import is_own_class
 
 # Of one attribute, at most this many elements are compared, before and after each call.

@@ -26,7 +26,7 @@ from coterie._cluster.recipes.objects.methods import (
     pop_least,
 )
 from coterie._cluster.recipes.objects.records import STATE
-from coterie._cluster.recipes.pickling.copies import IMMUTABLE
+from coterie._cluster.recipes.pickling.deep_copies import IMMUTABLE
 from coterie._cluster.recipes.pickling.pickles import digest_of
 from coterie.exceptions import ConfigError, StoppedError
 

@@ -20,7 +20,7 @@ from coterie._cluster.recipes.objects.methods import (
     portable_arguments,
 )
 from coterie._cluster.recipes.pickling import pickles
-from coterie._cluster.recipes.pickling.copies import copy_of
+from coterie._cluster.recipes.pickling.deep_copies import copy_of
 from coterie._cluster.recipes.pickling.shapes import Shape, ShapeError, Unconverted
 from coterie._cluster.recipes.pickling.state_pickles import StatePickler, pickle_state
 from coterie.exceptions import ConfigError

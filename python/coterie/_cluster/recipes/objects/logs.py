@@ -141,14 +141,14 @@ class CallLog:
 
     # Waiting for the log
 
-    def patience(self) -> float:
+    def snapshot_timeout(self) -> float:
         """Return how many seconds to wait for a snapshot, assuming that some process can make one."""
         return self._timeout + self.snapshots.delay()
 
     def check_behind(self, *, has_waited: bool = False) -> None:
         """Raise `StoppedError` if the copy is behind, and the time for a snapshot has passed."""
         behind = self.position.behind
-        if behind and (has_waited or self._clock() > behind.since + self.patience()):
+        if behind and (has_waited or self._clock() > behind.since + self.snapshot_timeout()):
             reason = f"{behind.reason}, and no process has stored a snapshot that it can use"
             raise self.cannot_follow(reason, behind.remedy)
 

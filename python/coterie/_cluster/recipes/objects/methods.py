@@ -10,7 +10,7 @@ from collections.abc import Callable, Generator, ItemsView, KeysView, Sequence, 
 from types import MemberDescriptorType
 from typing import Any, Final, TypeVar
 
-from coterie._cluster.recipes.pickling.copies import IMMUTABLE
+from coterie._cluster.recipes.pickling.deep_copies import IMMUTABLE
 from coterie._cluster.recipes.pickling.pickles import digest_of
 from coterie.exceptions import ConfigError
 

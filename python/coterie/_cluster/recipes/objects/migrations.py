@@ -14,7 +14,7 @@ from coterie._cluster.recipes.objects.encoding import CallCodec, Codec, MethodCa
 from coterie._cluster.recipes.objects.errors import DEPLOY, LOCAL_ERRORS, STORE_IT, CannotFollowError
 from coterie._cluster.recipes.objects.records import Snapshot, tag_of, unpacked, version_of
 from coterie._cluster.recipes.pickling import pickles
-from coterie._cluster.recipes.pickling.copies import IMMUTABLE, copier_of
+from coterie._cluster.recipes.pickling.deep_copies import IMMUTABLE, copier_of
 from coterie._cluster.recipes.pickling.shapes import ShapeError, Unconverted
 from coterie.exceptions import StoppedError
 

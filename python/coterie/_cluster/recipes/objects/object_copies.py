@@ -9,13 +9,13 @@ from typing import Any, ClassVar
 
 from coterie._base.interrupts import Uninterrupted
 from coterie._cluster.client.values import Entries, Entry, Event, RawEvent
-from coterie._cluster.recipes.copies import AnyContext, LocalCopy
+from coterie._cluster.recipes.local_copies import AnyContext, LocalCopy
 from coterie._cluster.recipes.objects.errors import log as logger
 from coterie._cluster.recipes.objects.logs import CallLog
 from coterie._cluster.recipes.objects.methods import Arguments, Keywords
 from coterie._cluster.recipes.objects.replicas import Replica
 from coterie._cluster.recipes.objects.snapshots import Progress
-from coterie._cluster.recipes.pickling.copies import copy_of
+from coterie._cluster.recipes.pickling.deep_copies import copy_of
 from coterie.exceptions import CoterieError
 
 

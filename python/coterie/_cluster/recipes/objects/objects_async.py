@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any, Self, cast
 
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import checked_flag
+from coterie._cluster.client.asyncio_primitives import OPERATORS_WAIT
 from coterie._cluster.client.connections import keep, opening
 from coterie._cluster.client.contexts_async import BaseClient, context_of
-from coterie._cluster.client.tasks import OPERATORS_WAIT
-from coterie._cluster.recipes.copies import at_fork
 from coterie._cluster.recipes.followers_async import Source
+from coterie._cluster.recipes.local_copies import at_fork
 from coterie._cluster.recipes.objects.calls_async import ObjectFollower
 from coterie._cluster.recipes.objects.changes_async import StateFollower
 from coterie._cluster.recipes.objects.methods import Arguments, Keywords, class_attribute

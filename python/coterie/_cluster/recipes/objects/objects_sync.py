@@ -12,9 +12,9 @@ from coterie._base.exports import public
 from coterie._cluster.client.arguments import checked_flag
 from coterie._cluster.client.connections import keep, opening
 from coterie._cluster.client.contexts_sync import BaseClient, context_of
-from coterie._cluster.client.threads import OPERATORS_WAIT
-from coterie._cluster.recipes.copies import at_fork
+from coterie._cluster.client.thread_primitives import OPERATORS_WAIT
 from coterie._cluster.recipes.followers_sync import Source
+from coterie._cluster.recipes.local_copies import at_fork
 from coterie._cluster.recipes.objects.calls_sync import ObjectFollower
 from coterie._cluster.recipes.objects.changes_sync import StateFollower
 from coterie._cluster.recipes.objects.methods import Arguments, Keywords, class_attribute

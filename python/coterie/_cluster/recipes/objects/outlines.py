@@ -14,7 +14,7 @@ from types import MethodWrapperType
 from typing import Any, Final
 
 from coterie._base.inspection.objects import list_slots, read_namespace
-from coterie._cluster.recipes.pickling.copies import IMMUTABLE
+from coterie._cluster.recipes.pickling.deep_copies import IMMUTABLE
 from coterie._cluster.recipes.pickling.read_only import holds_plain_data, is_array
 
 _CONTAINERS: Final = (list, dict, set, deque, bytearray, tuple)

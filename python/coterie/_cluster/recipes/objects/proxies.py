@@ -22,7 +22,7 @@ from coterie._cluster.recipes.objects.methods import (
 )
 from coterie._cluster.recipes.objects.pending import Pending
 from coterie._cluster.recipes.objects.results import WHOLE, detach_error
-from coterie._cluster.recipes.pickling.copies import IMMUTABLE
+from coterie._cluster.recipes.pickling.deep_copies import IMMUTABLE
 from coterie.exceptions import ConfigError, StoppedError
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from coterie._base.inspection.objects import read_namespace
 from coterie._cluster.recipes.objects.methods import Arguments, Keywords, class_attribute
 from coterie._cluster.recipes.objects.positions import Position
 from coterie._cluster.recipes.objects.replicas import Replica
-from coterie._cluster.recipes.pickling.copies import IMMUTABLE, copier_of, guarded_copy
+from coterie._cluster.recipes.pickling.deep_copies import IMMUTABLE, copier_of, guarded_copy
 
 # What the class has under the name of an attribute that an instance stores.
 _STORED: Final = (MemberDescriptorType, NoneType)

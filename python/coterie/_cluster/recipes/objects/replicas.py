@@ -21,7 +21,7 @@ from coterie._cluster.recipes.objects.migrations import Migration
 from coterie._cluster.recipes.objects.outlines import Outline
 from coterie._cluster.recipes.objects.records import Saved, Snapshot, folder_of, tag_of, unpacked, version_of
 from coterie._cluster.recipes.objects.results import HeldIds, Items, detach_error, for_caller
-from coterie._cluster.recipes.pickling.copies import IMMUTABLE
+from coterie._cluster.recipes.pickling.deep_copies import IMMUTABLE
 from coterie._cluster.recipes.pickling.pickles import held_ids
 from coterie.exceptions import ConfigError, StoppedError, UnknownOutcomeError
 

@@ -10,7 +10,7 @@ from types import BuiltinMethodType, CellType, FunctionType, MemberDescriptorTyp
 from typing import Any, Final
 
 from coterie._cluster.recipes.objects.methods import Arguments, class_attribute, is_method, is_read
-from coterie._cluster.recipes.pickling.copies import IMMUTABLE, copy_of, guarded_copy, is_opaque
+from coterie._cluster.recipes.pickling.deep_copies import IMMUTABLE, copy_of, guarded_copy, is_opaque
 from coterie._cluster.recipes.pickling.pickles import digest_of, dumps
 from coterie.exceptions import ConfigError
 

@@ -1,7 +1,7 @@
 """One process's view of an object whose state is stored. It uses no I/O or threads; `changes` does the waiting.
 
 A method runs only in its caller, on a copy that is loaded from the stored bytes. The new bytes are stored if the key
-`changed` shows that no other process has changed the object meanwhile. Otherwise the method runs again; see `turns`.
+`changed` shows that no other process has changed the object meanwhile. Otherwise the method runs again; see `write_order`.
 
 Most changes are stored as a patch to the bytes, below `log/patch/`. From time to time a change is stored as a snapshot
 instead, which replaces the patches. Other processes only collect the bytes, and load them when they need the state.
@@ -26,8 +26,8 @@ from coterie._cluster.recipes.objects.logs import CallLog
 from coterie._cluster.recipes.objects.positions import Behind
 from coterie._cluster.recipes.objects.records import Saved, Snapshot, folder_of, tag_of, version_of
 from coterie._cluster.recipes.objects.replicas import Replica
-from coterie._cluster.recipes.objects.turns import Turns
-from coterie._cluster.recipes.pickling.copies import copy_of
+from coterie._cluster.recipes.objects.write_order import WriteOrder
+from coterie._cluster.recipes.pickling.deep_copies import copy_of
 from coterie.exceptions import ConfigError, StoppedError
 
 # The most patches between two snapshots. Applying them takes time in proportion to the square of their number.
@@ -51,7 +51,7 @@ class StateLog(CallLog):
 
     def __init__(self, kind: str, replica: Replica, timeout: float, clock: Callable[[], float]) -> None:
         super().__init__(kind, replica, timeout, clock)
-        self.turns = Turns(clock)
+        self.order = WriteOrder(clock)
         #: The latest snapshot, with the revision of its header. None while the object is a log of calls.
         self.header: Snapshot | None = None
         #: The revision of the latest known change. The watch may not have reported this process's own change yet.
@@ -146,12 +146,12 @@ class StateLog(CallLog):
 
     def new_ticket(self) -> bytes:
         """Return the key for this process's next ticket."""
-        self.turns.own = self.keys.tickets + self.outbox.new_name().encode()
-        return self.turns.own
+        self.order.own = self.keys.tickets + self.outbox.new_name().encode()
+        return self.order.own
 
     def prepare(self, base: Base, change: Change) -> Write | None:
         """Return the transaction that stores a change; None if it would fail, or if others have their turn."""
-        if base.commands != self.commands() or self.position.behind or not self.turns.may_write():
+        if base.commands != self.commands() or self.position.behind or not self.order.may_write():
             return None
         saved = None
         if change.patch is None or self._is_snapshot_due(len(change.patch)):
@@ -170,8 +170,8 @@ class StateLog(CallLog):
             conditions.append(("mod_revision", "==", self.keys.header, False, self.position.announced))
             conditions.append(("create_revision", "==", self.keys.kind, False, self.position.created))
         steps: list[Step] = [("put", *entry), ("put", self.keys.changed, b"")]
-        if self.turns.own is not None:
-            steps.append(("delete", self.turns.own, False))
+        if self.order.own is not None:
+            steps.append(("delete", self.order.own, False))
         self.pending = Write(conditions, steps, entry, change, saved)
         return self.pending
 
@@ -184,9 +184,9 @@ class StateLog(CallLog):
         """Note that a transaction has succeeded, without waiting for its event."""
         self._take_entry(Entry(*write.entry, revision, revision, 1, 0))
         self.pending = None
-        if self.turns.own is not None:
-            self.turns.remove(self.turns.own)
-            self.turns.own = None
+        if self.order.own is not None:
+            self.order.remove(self.order.own)
+            self.order.own = None
 
     # Following the log
 
@@ -222,7 +222,7 @@ class StateLog(CallLog):
             if entry.key.startswith(self.keys.patches):
                 self._take_entry(entry)
         if entries.revision > self.position.revision:
-            self.turns.install(entry for entry in entries if entry.key.startswith(self.keys.tickets))
+            self.order.install(entry for entry in entries if entry.key.startswith(self.keys.tickets))
         self._advance(entries.revision)
         return not self.needs_read
 
@@ -230,7 +230,7 @@ class StateLog(CallLog):
         super().take_events(events)
         for event in events:
             if event.kind == "delete":
-                self.turns.remove(event.key)
+                self.order.remove(event.key)
 
     def _advance(self, revision: int) -> None:
         super()._advance(revision)
@@ -240,7 +240,7 @@ class StateLog(CallLog):
 
     def _take_entry(self, entry: Entry) -> None:
         if entry.key.startswith(self.keys.tickets):
-            self.turns.add(entry)
+            self.order.add(entry)
         elif entry.key.startswith(self.keys.patches) or self._header_in([entry]):
             if entry.mod_revision > self.changed_at:
                 self._take_change(entry)
@@ -271,7 +271,7 @@ class StateLog(CallLog):
         self.changed_at = revision
         self.position.stored = commands
         self._is_outdated = True
-        self.turns.note_change()
+        self.order.note_change()
 
     def _take_own_change(self, change: Change) -> None:
         self.pending = None

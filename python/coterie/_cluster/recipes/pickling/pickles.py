@@ -16,7 +16,7 @@ from types import FunctionType
 from typing import Any, Final, NoReturn, Self, TypeVar, cast
 
 from coterie._cluster.client.connections import Origin
-from coterie._cluster.recipes.pickling.copies import IMMUTABLE
+from coterie._cluster.recipes.pickling.deep_copies import IMMUTABLE
 from coterie._cluster.recipes.pickling.local_classes import LOCALS, find_local_class, name_local_class
 from coterie._cluster.recipes.pickling.read_only import is_read_only
 from coterie._cluster.recipes.pickling.shapes import (

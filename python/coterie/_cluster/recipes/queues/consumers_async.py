@@ -23,12 +23,12 @@ from math import inf
 from typing import NamedTuple, TypeVar
 
 from coterie._cluster.client.arguments import wait_timeout
+from coterie._cluster.client.asyncio_primitives import owner, sleep, try_spawn
 from coterie._cluster.client.contexts_async import Context
 from coterie._cluster.client.cores import OUTAGES
 from coterie._cluster.client.holds import checked_ttl
-from coterie._cluster.client.tasks import owner, sleep, try_spawn
-from coterie._cluster.recipes.copies import Uncopied, at_fork
 from coterie._cluster.recipes.followers_async import Source, persist
+from coterie._cluster.recipes.local_copies import Uncopied, at_fork
 from coterie._cluster.recipes.queues.items import Claim, ItemsInProgress, Requests, Retries
 from coterie._cluster.recipes.queues.leases_async import ConsumerLease
 from coterie._cluster.recipes.queues.machines_async import DEFAULT_RETENTION, QueueMachine

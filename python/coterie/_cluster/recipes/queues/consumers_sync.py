@@ -27,9 +27,9 @@ from coterie._cluster.client.arguments import wait_timeout
 from coterie._cluster.client.contexts_sync import Context
 from coterie._cluster.client.cores import OUTAGES
 from coterie._cluster.client.holds import checked_ttl
-from coterie._cluster.client.threads import owner, sleep, try_spawn
-from coterie._cluster.recipes.copies import Uncopied, at_fork
+from coterie._cluster.client.thread_primitives import owner, sleep, try_spawn
 from coterie._cluster.recipes.followers_sync import Source, persist
+from coterie._cluster.recipes.local_copies import Uncopied, at_fork
 from coterie._cluster.recipes.queues.items import Claim, ItemsInProgress, Requests, Retries
 from coterie._cluster.recipes.queues.leases_sync import ConsumerLease
 from coterie._cluster.recipes.queues.machines_sync import DEFAULT_RETENTION, QueueMachine

@@ -12,7 +12,7 @@ from datetime import timedelta
 from typing import NamedTuple, Protocol
 
 from coterie._cluster.client.arguments import whole_number
-from coterie._cluster.recipes.copies import Uncopied
+from coterie._cluster.recipes.local_copies import Uncopied
 from coterie._cluster.recipes.queues.messages import (
     Consumed,
     Failed,

@@ -6,10 +6,10 @@ import contextlib
 import uuid
 
 from coterie import _coterie
+from coterie._cluster.client.asyncio_primitives import Mutex, spawn, try_spawn
 from coterie._cluster.client.contexts_async import Context
 from coterie._cluster.client.holders import Labels
 from coterie._cluster.client.leases_async import RecipeLease, open_lease
-from coterie._cluster.client.tasks import Mutex, spawn, try_spawn
 from coterie._cluster.recipes.followers_async import persist
 from coterie._cluster.recipes.queues.messages import WorkerProfile
 from coterie.exceptions import QuotaError

@@ -10,7 +10,7 @@ from coterie import _coterie
 from coterie._cluster.client.contexts_sync import Context
 from coterie._cluster.client.holders import Labels
 from coterie._cluster.client.leases_sync import RecipeLease, open_lease
-from coterie._cluster.client.threads import Mutex, spawn, try_spawn
+from coterie._cluster.client.thread_primitives import Mutex, spawn, try_spawn
 from coterie._cluster.recipes.followers_sync import persist
 from coterie._cluster.recipes.queues.messages import WorkerProfile
 from coterie.exceptions import QuotaError

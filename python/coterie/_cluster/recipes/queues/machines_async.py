@@ -8,7 +8,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any
 
 from coterie._cluster.client.contexts_async import Context
-from coterie._cluster.recipes.copies import at_fork
+from coterie._cluster.recipes.local_copies import at_fork
 from coterie._cluster.recipes.queues.enqueue_listeners import note_enqueued
 from coterie._cluster.recipes.queues.messages import (
     JobDetails,

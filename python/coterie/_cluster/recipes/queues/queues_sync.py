@@ -10,10 +10,10 @@ from typing import Self
 from coterie._base import simulated
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import check_not_applying, text, wait_timeout
-from coterie._cluster.client.threads import is_shutdown, owner
+from coterie._cluster.client.thread_primitives import is_shutdown, owner
 from coterie._cluster.client.values import Value
-from coterie._cluster.recipes.copies import Uncopied
 from coterie._cluster.recipes.followers_sync import Closing
+from coterie._cluster.recipes.local_copies import Uncopied
 from coterie._cluster.recipes.queues.consumers_sync import QueueConsumer
 from coterie._cluster.recipes.queues.items import ItemState, TakenItem
 from coterie._cluster.recipes.queues.joining_sync import await_empty

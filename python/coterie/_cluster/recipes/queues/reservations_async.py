@@ -12,7 +12,7 @@ import time
 from collections.abc import Awaitable, Callable
 from math import isclose
 
-from coterie._cluster.client.tasks import Mutex, sleep, try_spawn
+from coterie._cluster.client.asyncio_primitives import Mutex, sleep, try_spawn
 from coterie._cluster.recipes.queues.items import Claim
 from coterie._cluster.recipes.queues.machines_async import QueueMachine
 from coterie._cluster.recipes.queues.messages import JobDetails, ReadDetails, Renewed, Settle

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 from math import isclose
 
-from coterie._cluster.client.threads import Mutex, sleep, try_spawn
+from coterie._cluster.client.thread_primitives import Mutex, sleep, try_spawn
 from coterie._cluster.recipes.queues.items import Claim
 from coterie._cluster.recipes.queues.machines_sync import QueueMachine
 from coterie._cluster.recipes.queues.messages import JobDetails, ReadDetails, Renewed, Settle

@@ -18,11 +18,11 @@ from math import ceil, inf
 from typing import Any, cast
 
 from coterie import _coterie
+from coterie._cluster.client.asyncio_primitives import Mutex, sleep
 from coterie._cluster.client.contexts_async import Context
 from coterie._cluster.client.cores import OUTAGES, STEPS_MAX, Compare, Step
 from coterie._cluster.client.keys import prefix_end
 from coterie._cluster.client.rules import NO_RECORDS
-from coterie._cluster.client.tasks import Mutex, sleep
 from coterie._cluster.client.values import Event, RawEntry
 from coterie._cluster.recipes.followers_async import Follower
 from coterie._cluster.recipes.queues.messages import (
@@ -34,8 +34,8 @@ from coterie._cluster.recipes.queues.messages import (
     RateRule,
 )
 from coterie._cluster.recipes.queues.new_items import REQUEST_MAX
-from coterie._cluster.recipes.rate_decisions_async import decide, give_back
-from coterie._cluster.recipes.rates import Rate
+from coterie._cluster.recipes.rate_limits.decisions_async import decide, give_back
+from coterie._cluster.recipes.rate_limits.rates import Rate
 from coterie.exceptions import (
     AuthError,
     CompactedError,

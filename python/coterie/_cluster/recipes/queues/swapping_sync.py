@@ -23,7 +23,7 @@ from coterie._cluster.client.contexts_sync import Context
 from coterie._cluster.client.cores import OUTAGES, STEPS_MAX, Compare, Step
 from coterie._cluster.client.keys import prefix_end
 from coterie._cluster.client.rules import NO_RECORDS
-from coterie._cluster.client.threads import Mutex, sleep
+from coterie._cluster.client.thread_primitives import Mutex, sleep
 from coterie._cluster.client.values import Event, RawEntry
 from coterie._cluster.recipes.followers_sync import Follower
 from coterie._cluster.recipes.queues.messages import (
@@ -35,8 +35,8 @@ from coterie._cluster.recipes.queues.messages import (
     RateRule,
 )
 from coterie._cluster.recipes.queues.new_items import REQUEST_MAX
-from coterie._cluster.recipes.rate_decisions_sync import decide, give_back
-from coterie._cluster.recipes.rates import Rate
+from coterie._cluster.recipes.rate_limits.decisions_sync import decide, give_back
+from coterie._cluster.recipes.rate_limits.rates import Rate
 from coterie.exceptions import (
     AuthError,
     CompactedError,

@@ -12,10 +12,10 @@ from typing import Any, NamedTuple, cast
 
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import refused
+from coterie._cluster.client.asyncio_cores import Hold
+from coterie._cluster.client.asyncio_primitives import Condition, cancel, is_failure, owner, spawn_daemon
 from coterie._cluster.client.locks_async import Lost
-from coterie._cluster.client.loops import Hold
-from coterie._cluster.client.tasks import Condition, cancel, is_failure, owner, spawn_daemon
-from coterie._cluster.recipes.copies import Uncopied
+from coterie._cluster.recipes.local_copies import Uncopied
 from coterie._cluster.recipes.shards.lists import ShardName
 
 log = logging.getLogger("coterie.client")

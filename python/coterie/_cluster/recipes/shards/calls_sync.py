@@ -15,8 +15,8 @@ from coterie._base.exports import public
 from coterie._cluster.client.arguments import refused
 from coterie._cluster.client.cores import Hold
 from coterie._cluster.client.locks_sync import Lost
-from coterie._cluster.client.threads import Condition, cancel, is_failure, owner, spawn_daemon
-from coterie._cluster.recipes.copies import Uncopied
+from coterie._cluster.client.thread_primitives import Condition, cancel, is_failure, owner, spawn_daemon
+from coterie._cluster.recipes.local_copies import Uncopied
 from coterie._cluster.recipes.shards.lists import ShardName
 
 log = logging.getLogger("coterie.client")

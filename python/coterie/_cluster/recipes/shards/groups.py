@@ -17,7 +17,7 @@ from urllib.parse import unquote
 from coterie import _coterie
 from coterie._cluster.client.keys import prefix_of
 from coterie._cluster.client.values import Entries, Entry, Event
-from coterie._cluster.recipes.copies import View
+from coterie._cluster.recipes.local_copies import View
 from coterie._cluster.recipes.shards.lists import ShardList, ShardName
 from coterie.exceptions import ConfigError, StoppedError
 

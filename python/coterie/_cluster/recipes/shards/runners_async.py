@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Callable
 from typing import cast
 
 from coterie._base.system.signals import WAIT_MAX
+from coterie._cluster.client.asyncio_primitives import OPERATORS_WAIT, spawn
 from coterie._cluster.client.leases_async import RecipeLease, open_lease
-from coterie._cluster.client.tasks import OPERATORS_WAIT, spawn
 from coterie._cluster.client.values import Entry
 from coterie._cluster.recipes.followers_async import Follower
 from coterie._cluster.recipes.shards.calls_async import Shard, Work, current_call, log

@@ -8,7 +8,7 @@ from typing import cast
 
 from coterie._base.system.signals import WAIT_MAX
 from coterie._cluster.client.leases_sync import RecipeLease, open_lease
-from coterie._cluster.client.threads import OPERATORS_WAIT, spawn
+from coterie._cluster.client.thread_primitives import OPERATORS_WAIT, spawn
 from coterie._cluster.client.values import Entry
 from coterie._cluster.recipes.followers_sync import Follower
 from coterie._cluster.recipes.shards.calls_sync import Shard, Work, current_call, log

@@ -10,9 +10,9 @@ import uuid
 from collections.abc import Callable
 from typing import NamedTuple
 
+from coterie._cluster.client.asyncio_primitives import sleep, spawn
 from coterie._cluster.client.cores import OUTAGES, STEPS_MAX
 from coterie._cluster.client.leases_async import RecipeLease
-from coterie._cluster.client.tasks import sleep, spawn
 from coterie._cluster.recipes.followers_async import Follower
 from coterie._cluster.recipes.shards.calls_async import Call, Work, log
 from coterie._cluster.recipes.shards.groups import OWNERS, PROCESSES, Group, Participant, participant_value

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from coterie._cluster.client.cores import OUTAGES, STEPS_MAX
 from coterie._cluster.client.leases_sync import RecipeLease
-from coterie._cluster.client.threads import sleep, spawn
+from coterie._cluster.client.thread_primitives import sleep, spawn
 from coterie._cluster.recipes.followers_sync import Follower
 from coterie._cluster.recipes.shards.calls_sync import Call, Work, log
 from coterie._cluster.recipes.shards.groups import OWNERS, PROCESSES, Group, Participant, participant_value

@@ -13,13 +13,13 @@ from typing import Any, SupportsIndex
 from coterie._base.exports import public
 from coterie._base.types import Key, checked_weight
 from coterie._cluster.client.arguments import refused, text
+from coterie._cluster.client.asyncio_primitives import OPERATORS_WAIT
 from coterie._cluster.client.contexts_async import Context
 from coterie._cluster.client.holds import checked_ttl
 from coterie._cluster.client.leases_async import NO_LEASES
-from coterie._cluster.client.tasks import OPERATORS_WAIT
-from coterie._cluster.recipes.copies import Uncopied
 from coterie._cluster.recipes.followers_async import Closing
 from coterie._cluster.recipes.inherited_async import InheritedFollower
+from coterie._cluster.recipes.local_copies import Uncopied
 from coterie._cluster.recipes.shards.calls_async import Shard
 from coterie._cluster.recipes.shards.display import group_html
 from coterie._cluster.recipes.shards.groups import Group

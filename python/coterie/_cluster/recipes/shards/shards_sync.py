@@ -17,10 +17,10 @@ from coterie._cluster.client.arguments import refused, text
 from coterie._cluster.client.contexts_sync import Context
 from coterie._cluster.client.holds import checked_ttl
 from coterie._cluster.client.leases_sync import NO_LEASES
-from coterie._cluster.client.threads import OPERATORS_WAIT
-from coterie._cluster.recipes.copies import Uncopied
+from coterie._cluster.client.thread_primitives import OPERATORS_WAIT
 from coterie._cluster.recipes.followers_sync import Closing
 from coterie._cluster.recipes.inherited_sync import InheritedFollower
+from coterie._cluster.recipes.local_copies import Uncopied
 from coterie._cluster.recipes.shards.calls_sync import Shard
 from coterie._cluster.recipes.shards.display import group_html
 from coterie._cluster.recipes.shards.groups import Group

@@ -120,7 +120,7 @@ class Tasks:
 
     def start(self, call: Callable[[], Awaitable[None]]) -> bool:
         """Begin a call for which nobody waits, and return whether that was possible."""
-        from coterie._cluster.client.tasks import try_spawn  # it imports asyncio
+        from coterie._cluster.client.asyncio_primitives import try_spawn  # it imports asyncio
 
         return try_spawn(call)
 

@@ -16,11 +16,11 @@ from typing import Self
 
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import check_not_applying, seconds
+from coterie._cluster.client.asyncio_primitives import Mutex, sleep, try_spawn
 from coterie._cluster.client.contexts_async import BaseClient, Context, context_of
 from coterie._cluster.client.cores import Compare, Step
 from coterie._cluster.client.keyvalue_async import KeyValue
 from coterie._cluster.client.locks_async import RecipeLock
-from coterie._cluster.client.tasks import Mutex, sleep, try_spawn
 from coterie._cluster.recipes.transactions.databases import (
     CLUSTER_NAME_KEY,
     DECISION_PREFIX,

@@ -21,7 +21,7 @@ from coterie._cluster.client.contexts_sync import BaseClient, Context, context_o
 from coterie._cluster.client.cores import Compare, Step
 from coterie._cluster.client.locks_sync import RecipeLock
 from coterie._cluster.client.mapping import KeyValue
-from coterie._cluster.client.threads import Mutex, sleep, try_spawn
+from coterie._cluster.client.thread_primitives import Mutex, sleep, try_spawn
 from coterie._cluster.recipes.transactions.databases import (
     CLUSTER_NAME_KEY,
     DECISION_PREFIX,

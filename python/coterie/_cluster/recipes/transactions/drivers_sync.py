@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from coterie._base.borrowed.psycopg import simple_query
-from coterie._cluster.client.threads import OPERATORS_WAIT
+from coterie._cluster.client.thread_primitives import OPERATORS_WAIT
 from coterie._cluster.recipes.transactions import parts
 from coterie._cluster.recipes.transactions.parts import (
     FAILED,

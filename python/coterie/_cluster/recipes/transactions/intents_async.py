@@ -6,8 +6,8 @@ import contextlib
 import threading
 import time
 
+from coterie._cluster.client.asyncio_primitives import Reply
 from coterie._cluster.client.keyvalue_async import KeyValue
-from coterie._cluster.client.tasks import Reply
 from coterie._cluster.recipes.transactions.databases import DECISION_PREFIX, INTENT_SUFFIX, Tasks
 
 # Seconds for which an early intent waits for the end of the block. It is then withdrawn, because a copy of the store

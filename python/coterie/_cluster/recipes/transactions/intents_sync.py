@@ -8,7 +8,7 @@ import threading
 import time
 
 from coterie._cluster.client.mapping import KeyValue
-from coterie._cluster.client.threads import Reply
+from coterie._cluster.client.thread_primitives import Reply
 from coterie._cluster.recipes.transactions.databases import DECISION_PREFIX, INTENT_SUFFIX, Threads
 
 # Seconds for which an early intent waits for the end of the block. It is then withdrawn, because a copy of the store

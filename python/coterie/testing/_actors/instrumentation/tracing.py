@@ -279,7 +279,9 @@ def _trace(frame: FrameType) -> None:
 
 def _runs_job(frame: FrameType) -> bool:
     """Return whether a frame's thread stands for a process of a worker, which shares no data with the others."""
-    return any(caller.f_globals.get("__name__") == "coterie.tasks._simulated" for caller in callers(frame))
+    return any(
+        caller.f_globals.get("__name__") == "coterie.tasks._testing.simulated" for caller in callers(frame)
+    )
 
 
 def _frame_of_statement(frame: FrameType, statement: Statement) -> FrameType:

@@ -120,7 +120,7 @@ _DESCRIBERS: dict[tuple[str, str], Callable[[Any], Recipe]] = {
     ("client.leases", "KeyLease"): _private,
     ("recipes.queues.queues", "WorkQueue"): _queue,
     ("recipes.barriers", "ClusterBarrier"): _barrier,
-    ("recipes.rate_limits", "RateLimit"): _rate_limit,
+    ("recipes.rate_limits.limits", "RateLimit"): _rate_limit,
     ("recipes.mirrors", "Mirror"): _mirror,
     ("recipes.services", "Service"): _service,
     ("recipes.shards.shards", "Shards"): _shards,

@@ -38,7 +38,12 @@ _NAME = r'\s+(?:[\w"`]+\.)?["`]?(\w+)'
 _READ_TABLES = re.compile(rf"\b(?:FROM|JOIN){_NAME}", re.IGNORECASE)
 _CHANGED_TABLE = re.compile(rf"\b(?:INTO|UPDATE(?:\s+OR\s+\w+)?|DELETE\s+FROM){_NAME}", re.IGNORECASE)
 _WRITES = frozenset({"put", "put_expiring", "compare_and_swap", "put_many", "transaction", "delete"})
-_STORE_MODULES = "coterie._cluster.", "coterie.tasks.", "coterie.testing._actors.replacements.databases."
+_STORE_MODULES = (
+    "coterie._cluster.",
+    "coterie.django.",
+    "coterie.tasks.",
+    "coterie.testing._actors.replacements.databases.",
+)
 
 
 class Deed(NamedTuple):

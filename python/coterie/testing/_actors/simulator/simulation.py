@@ -233,7 +233,7 @@ class Simulation:
         self.on_open: Callable[[Any, Any], Any] | None = None
         #: Called at the start of each actor's thread.
         self.on_thread: Callable[[], object] = _never
-        self._patience = nanoseconds(seconds)
+        self._time_limit = nanoseconds(seconds)
         self._counts_from = 0
         self._steps_left = _STEPS_MAX
         self._thread_counts = Counter[str]()
@@ -267,7 +267,7 @@ class Simulation:
     def expect_until(self, time: int) -> None:
         """Do not count the time until then toward the limits."""
         self._counts_from = max(self._counts_from, time)
-        self.scheduler.limit = self._counts_from + self._patience
+        self.scheduler.limit = self._counts_from + self._time_limit
 
     def _endless(self) -> InvariantViolated:
         scheduler = self.scheduler
