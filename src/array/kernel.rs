@@ -91,14 +91,16 @@ pub(super) fn prefetch(start: *const u8, bytes: usize) {
 /// Stable Rust can prefetch only on x86-64.
 #[inline(always)]
 pub(super) fn prefetch_line(address: *const u8) {
-    #[cfg(target_arch = "x86_64")]
-    // SAFETY: a prefetch is only a hint, which is ignored for an address that cannot be read.
-    unsafe {
-        use std::arch::x86_64::{_MM_HINT_T1, _mm_prefetch};
-        _mm_prefetch::<_MM_HINT_T1>(address.cast());
+    cfg_select! {
+        target_arch = "x86_64" => {
+            use std::arch::x86_64::{_MM_HINT_T1, _mm_prefetch};
+            // SAFETY: a prefetch is only a hint, which is ignored for an address that cannot be read.
+            unsafe { _mm_prefetch::<_MM_HINT_T1>(address.cast()) }
+        }
+        _ => {
+            let _ = address;
+        }
     }
-    #[cfg(not(target_arch = "x86_64"))]
-    let _ = address;
 }
 
 /// Creates a closure from its type alone. A closure without captures holds no data. A loop that is generic

@@ -161,11 +161,13 @@ pub fn any_function_running() -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
     fn a_panic_on_a_thread_reaches_the_caller() {
         let outcome = watched([|| panic!("provoked"); 2], None, &|_| Ok(()), || 0.0);
-        assert!(matches!(outcome, Err(ComputeError::Failed(failure)) if failure.to_string() == "provoked"));
+        assert_matches!(outcome, Err(ComputeError::Failed(failure)) if failure.to_string() == "provoked");
     }
 }

@@ -273,6 +273,8 @@ pub fn publish(word: &AtomicU64, position: u64) {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -329,6 +331,6 @@ mod tests {
         let ring = ring();
         let mut reader = FragmentReader { head: 248, ..FragmentReader::default() };
         ring.store(248, Header::new(BodyKind::Bytes, 0, 100).encode());
-        assert!(matches!(reader.next(&ring, 256), ReaderResult::Corrupt));
+        assert_matches!(reader.next(&ring, 256), ReaderResult::Corrupt);
     }
 }

@@ -3,6 +3,7 @@
 #![expect(clippy::cast_ptr_alignment, reason = "results are aligned for every type")]
 #![expect(clippy::float_cmp, reason = "the same bits are meant")]
 
+use std::assert_matches;
 use std::ops::Range;
 use std::slice;
 use std::sync::Arc;
@@ -283,7 +284,7 @@ fn functions_get_each_block_once() {
 fn an_array_over_the_memory_limit_is_refused_with_both_sizes() {
     let large = ExpressionNode::count(vec![1 << 20]);
     let refused = coterie_array::compute(&[large], settings(1, Some(1 << 20)));
-    assert!(matches!(refused, Err(ComputeError::OutOfMemory(_))));
+    assert_matches!(refused, Err(ComputeError::OutOfMemory(_)));
     assert_eq!(
         refused.map(drop).expect_err("too large").to_string(),
         "an array of shape [1048576] needs 8.0 MiB, but only 1.0 MiB of the memory limit of 1.0 MiB are left"

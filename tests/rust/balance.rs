@@ -1,5 +1,6 @@
 //! The guarantees of `coterie_core::balance`.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -227,7 +228,7 @@ fn a_backend_is_ejected_after_consecutive_failures_and_readmitted_later() {
     serve(&mut balancer, &view, 0.0, 12, &[2]);
     let shares = serve(&mut balancer, &view, 1.0, 30, &[]);
     assert_eq!(shares, BTreeMap::from([(0, 10), (1, 10), (3, 10)]));
-    assert!(matches!(&balancer.take_events()[..], [BalancerEvent::Ejected { slot: 2, .. }]));
+    assert_matches!(&balancer.take_events()[..], [BalancerEvent::Ejected { slot: 2, .. }]);
     let state = &balancer.slots(at(1.0), &view)[2];
     assert_eq!(state.refusal.as_ref().unwrap().to_string(), "ejected for another 9.0 s: 3 failures in a row");
     assert_eq!(serve(&mut balancer, &view, 10.0, 40, &[])[&2], 10);
@@ -264,8 +265,8 @@ fn the_ejection_limit_always_allows_one_ejection_and_reports_when_it_is_reached(
     let (mut balancer, view) = with_health(4, HealthSettings { ejected_max: 0.1, ..settings() });
     serve(&mut balancer, &view, 0.0, 40, &[0, 1]);
     let events = balancer.take_events();
-    assert!(matches!(events[0], BalancerEvent::Ejected { slot: 0, .. }), "one may always go: {events:?}");
-    assert!(matches!(events[1], BalancerEvent::NotEjected { slot: 1, ejected: 1, limit: 1, .. }));
+    assert_matches!(events[0], BalancerEvent::Ejected { slot: 0, .. }, "one may always go: {events:?}");
+    assert_matches!(events[1], BalancerEvent::NotEjected { slot: 1, ejected: 1, limit: 1, .. });
     assert!(balancer.healthy(&view).next().unwrap().not_ejected > 0);
 }
 
@@ -305,7 +306,7 @@ fn a_low_success_rate_ejects_a_backend_without_consecutive_failures() {
         balancer.done(at(0.1), slot, outcome, &view);
     }
     let events = balancer.take_events();
-    assert!(matches!(&events[..], [BalancerEvent::Ejected { slot: 1, .. }]), "{events:?}");
+    assert_matches!(&events[..], [BalancerEvent::Ejected { slot: 1, .. }], "{events:?}");
 }
 
 #[test]

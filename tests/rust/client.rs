@@ -3,6 +3,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "clients are used from threads")]
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -295,7 +296,7 @@ fn closing_releases_locks_and_fails_pending_acquires() {
     let ended = receiver.recv_timeout(TIMEOUT).expect("who waits hears of it");
     assert!(ended.is_err(), "{ended:?}");
     let late = run(&one, &StoreCommand::Put(Put::new(bytes("k"), bytes("v"))));
-    assert!(matches!(late, Err(ClientFailure::Stopped(_))), "{late:?}");
+    assert_matches!(late, Err(ClientFailure::Stopped(_)), "{late:?}");
     wait(|done| one.close(move || done(())));
 }
 

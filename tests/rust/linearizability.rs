@@ -1,5 +1,6 @@
 //! Compares the linearizability checker with a naive search, and with known verdicts.
 
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Debug;
 use std::time::Duration;
@@ -858,7 +859,7 @@ fn a_stale_read_is_reported_with_the_write_that_it_missed() {
     operations.extend((2..50).map(|number| operation(Read(2), 2 * number, 2 * number + 1)));
     operations.push(operation(Read(1), 100, 101));
     let (verdict, judge) = judge(Register::new(0, None), &operations);
-    assert!(matches!(verdict, Verdict::Violation { .. }));
+    assert_matches!(verdict, Verdict::Violation { .. });
     let (model, part) = (judge.model().clone(), judge.part().to_vec());
     let mut conflict = Conflict::new(model, part, None, MEMORY);
     assert!(conflict.operations().count() >= 3, "what is not done yet is a conflict, too");
@@ -896,7 +897,7 @@ fn objects_are_checked_independently() {
         on(9, operation(Read(0), 6, 7)),
     ];
     let (verdict, judge) = judge(Register::new(0, None), &operations);
-    assert!(matches!(verdict, Verdict::Violation { .. }));
+    assert_matches!(verdict, Verdict::Violation { .. });
     assert!(judge.part().iter().all(|operation| operation.object == 9));
     assert_eq!(judge.part().len(), 2);
 }
@@ -910,7 +911,7 @@ fn a_hard_object_does_not_delay_finding_a_violation_in_another() {
     let model = Register::new(0, Some(Sequences::new(texts)));
     let mut judge = Judge::new(model, hard.into_iter().chain([wrong]).collect(), MEMORY);
     let verdict = (0..10).find_map(|_| judge.advance(10_000));
-    assert!(matches!(verdict, Some(Verdict::Violation { .. })), "{verdict:?}");
+    assert_matches!(verdict, Some(Verdict::Violation { .. }), "{verdict:?}");
     assert_eq!(judge.part(), [wrong]);
 }
 
@@ -955,7 +956,7 @@ fn a_violation_is_reported_even_if_the_search_gave_up_on_another_object() {
         Verdict::Unknown(UnknownReason::Width { operations: 2000 })
     );
     operations.push(on(1, operation(RegisterAction::Read(3), 20_000, 20_001)));
-    assert!(matches!(judge(Register::new(0, None), &operations).0, Verdict::Violation { .. }));
+    assert_matches!(judge(Register::new(0, None), &operations).0, Verdict::Violation { .. });
 }
 
 /// Clients that put and read keys of a replicated store, and record what they saw as operations on registers.
@@ -1058,7 +1059,7 @@ fn client_histories_of_a_simulated_store_are_linearizable() {
         let Some(stale) = with_a_stale_read(&operations) else { continue };
         planted += 1;
         let (verdict, judge) = judge_in_large_steps(Register::new(0, None), &stale);
-        assert!(matches!(verdict, Verdict::Violation { .. }), "seed {seed}: {verdict:?}");
+        assert_matches!(verdict, Verdict::Violation { .. }, "seed {seed}: {verdict:?}");
         let Verdict::Violation { position } = verdict else { continue };
         let (model, part) = (judge.model().clone(), judge.part().to_vec());
         let mut conflict = Conflict::new(model, part, position, MEMORY);

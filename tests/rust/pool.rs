@@ -3,6 +3,7 @@
 //! be found.
 
 #[cfg(feature = "mutants")]
+use std::assert_matches;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -261,7 +262,7 @@ fn a_panic_in_a_pool_thread_is_reported_and_no_caller_hangs() {
     pool.terminate();
     let deadline = system::now() + Duration::from_secs(20);
     let stopped = pool.wait_stopped(deadline, || Ok::<_, ()>(())).expect("nobody interrupts");
-    assert!(matches!(stopped, WaitEnd::Over), "{stopped:?}");
+    assert_matches!(stopped, WaitEnd::Over, "{stopped:?}");
     pool.join_threads();
 }
 

@@ -1,5 +1,6 @@
 //! Replicas in a small simulation, whose network and disks the tests control.
 
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -502,7 +503,7 @@ fn a_retried_stamped_command_gets_its_first_answer() {
             world.answer(asked).cloned()
         })
         .collect();
-    assert!(matches!(asked[0], Some(Ok(MemberAnswer::Result { .. }))));
+    assert_matches!(asked[0], Some(Ok(MemberAnswer::Result { .. })));
     assert!(asked.iter().all(|answer| *answer == asked[0]), "{asked:?}");
     assert_eq!(world.value(A), "x");
 }
@@ -584,7 +585,7 @@ fn a_refused_request_names_its_cause_and_changes_nothing() {
         deadline: world.within(ms(100)),
     });
     let change = world.ask(B, change);
-    assert!(matches!(world.answer(change), Some(Err(ReplicaError::NotLeader { .. }))));
+    assert_matches!(world.answer(change), Some(Err(ReplicaError::NotLeader { .. })));
     world.run(ms(200));
     assert!(held.iter().all(|asked| world.answer(*asked) == Some(&Err(ReplicaError::TimedOut))));
 }
@@ -787,7 +788,7 @@ fn only_the_renewal_of_a_known_lease_overtakes_a_slow_entry() {
     let unknown = world.ask(A, renewal(8));
     world.run(ms(50));
     for asked in known {
-        assert!(matches!(world.answer(asked), Some(Ok(MemberAnswer::Lease { .. }))));
+        assert_matches!(world.answer(asked), Some(Ok(MemberAnswer::Lease { .. })));
     }
     assert_eq!(world.answer(unknown), None, "the slow entry may grant the lease");
     world.run(ms(2_000));
@@ -802,7 +803,7 @@ fn no_renewal_overtakes_an_entry_of_an_earlier_leader() {
     world.run(ms(500));
     assert_eq!(world.answer(asked), None, "the slow entry may end the lease");
     world.run(ms(2_000));
-    assert!(matches!(world.answer(asked), Some(Ok(MemberAnswer::Lease { .. }))));
+    assert_matches!(world.answer(asked), Some(Ok(MemberAnswer::Lease { .. })));
 }
 
 #[test]
@@ -1067,7 +1068,7 @@ fn nats_jepsen_2025_a_member_with_a_damaged_snapshot_neither_votes_nor_leads() {
     assert_eq!(world.leader(), None, "B alone is no quorum");
     assert!(world.sent.iter().all(|(from, _, _)| *from != C));
     let asked = world.append(C, "x", None, ms(100));
-    assert!(matches!(world.answer(asked), Some(Err(ReplicaError::Stopped(_)))));
+    assert_matches!(world.answer(asked), Some(Err(ReplicaError::Stopped(_))));
 }
 
 #[test]

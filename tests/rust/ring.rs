@@ -1,5 +1,6 @@
 //! Compares rings with published results and with naive implementations, and checks their guarantees.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 use ::md5::{Digest, Md5};
@@ -505,7 +506,7 @@ mod anchor {
             [(vec![1], vec![1]), (vec![2], vec![0]), (vec![1, 1], vec![0]), (vec![], vec![0])]
         {
             let refusal = Anchor::restore(numbered(1), 2, &removed, buckets).unwrap_err();
-            assert!(matches!(refusal, RingError::State(_)), "{refusal}");
+            assert_matches!(refusal, RingError::State(_), "{refusal}");
         }
         assert_eq!(Anchor::new(numbered(1), 0).unwrap_err(), RingError::Capacity(0));
         assert_eq!(Anchor::new(numbered(3), 2).unwrap_err(), RingError::Full(2));
@@ -575,7 +576,7 @@ mod bounded {
     #[test]
     fn epsilon_must_be_positive_and_finite() {
         for epsilon in [0.0, -1.0, f64::NAN, f64::INFINITY] {
-            assert!(matches!(BoundedLoad::new(circle(numbered(2), 8), epsilon), Err(RingError::Epsilon(_))));
+            assert_matches!(BoundedLoad::new(circle(numbered(2), 8), epsilon), Err(RingError::Epsilon(_)));
         }
     }
 }
@@ -660,6 +661,6 @@ fn a_refused_change_changes_nothing() {
 #[test]
 fn unweighted_rings_refuse_weights() {
     let heavy = || vec![RingNode::weighted("heavy", 2.0)];
-    assert!(matches!(Jump::new(heavy()), Err(RingError::Unweighted("Jump", _))));
-    assert!(matches!(Anchor::new(heavy(), 16), Err(RingError::Unweighted("Anchor", _))));
+    assert_matches!(Jump::new(heavy()), Err(RingError::Unweighted("Jump", _)));
+    assert_matches!(Anchor::new(heavy(), 16), Err(RingError::Unweighted("Anchor", _)));
 }

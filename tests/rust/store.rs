@@ -1,6 +1,7 @@
 //! Compares the store with a simple model, tests for bugs that other implementations had, and checks its
 //! encoding.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::time::Duration;
@@ -570,7 +571,7 @@ impl Log {
     fn grant(&mut self, lease: u64) {
         let ttl = Duration::from_secs(10);
         let reply = self.run(StoreCommand::Grant { lease, ttl, home: 0 });
-        assert!(matches!(reply, CommandOutcome::Granted { .. }), "{reply:?}");
+        assert_matches!(reply, CommandOutcome::Granted { .. }, "{reply:?}");
     }
 
     fn acquire(&mut self, name: &str, lease: u64) -> Option<CommandOutcome> {
@@ -809,7 +810,7 @@ fn a_transaction_creates_one_revision_or_has_no_effect() {
         CommandOutcome::Refused(StoreRefusal::TooMany { count: 129, limit: 128 })
     );
     let many = (0..128).map(|n| put(&format!("k{n}"), 1)).collect();
-    assert!(matches!(log.run(transaction(many)), CommandOutcome::Transaction { succeeded: true, .. }));
+    assert_matches!(log.run(transaction(many)), CommandOutcome::Transaction { succeeded: true, .. });
     let all = log.store.query(&StoreQuery::Range(RangeQuery::of(KeyRange::prefix(bytes("k"))))).reply;
     let CommandOutcome::Done(OperationOutcome::Range { entries, count: 128, more: false }) = all else {
         panic!("{all:?}")
@@ -863,7 +864,7 @@ fn claim_takes_the_same_items_as_take_item_which_needs_semantics_6() {
     });
     let refusal = logs[0].store.operate(99, take.clone());
     let malformed = CommandOutcome::Refused(StoreRefusal::Malformed);
-    assert!(matches!(refusal, Deferrable::Now(answer) if answer.reply == malformed));
+    assert_matches!(refusal, Deferrable::Now(answer) if answer.reply == malformed);
     for name in [4, 3, 0] {
         let key = format!("q/live/item/{name}");
         for (log, command) in logs.iter_mut().zip([&claim, &take]) {
@@ -961,7 +962,7 @@ fn the_events_of_one_revision_are_never_split_by_the_answer_limit() {
     let CommandOutcome::Events { events, next: 3 } = first else { panic!("{first:?}") };
     assert_eq!(events.len(), 20);
     let rest = log.store.query(&StoreQuery::Watch(WatchQuery { from: 3, ..watch })).reply;
-    assert!(matches!(rest, CommandOutcome::Events { events, next: 4 } if events.len() == 1));
+    assert_matches!(rest, CommandOutcome::Events { events, next: 4 } if events.len() == 1);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! The standard simulations of a store keep their invariants, and their checker finds planted bugs. Further
 //! tests check individual guarantees for clients.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -324,7 +325,7 @@ fn a_lock_waiter_at_a_follower_is_answered_after_the_leader_crashes() {
     let first = cluster.acquire(node, "lock", 1);
     let second = cluster.acquire(node, "lock", 2);
     cluster.run(ms(100));
-    assert!(matches!(cluster.reply(first), Some(CommandOutcome::Locked { .. })));
+    assert_matches!(cluster.reply(first), Some(CommandOutcome::Locked { .. }));
     assert_eq!(cluster.reply(second), None, "it waits");
     cluster.world.crash(cluster.leader);
     cluster.command(node, &StoreCommand::Release { name: bytes("lock"), lease: 1 });
@@ -363,7 +364,7 @@ fn a_holder_that_reconnects_within_the_grace_period_keeps_its_lock() {
     cluster.ask(node, ReplicaRequest::Detached { lease: 1, attachment });
     cluster.run(ms(10));
     let back = cluster.done(cluster.leader, &StoreCommand::Attach { lease: 1, home: cluster.leader.0 });
-    assert!(matches!(back, CommandOutcome::Attached { .. }));
+    assert_matches!(back, CommandOutcome::Attached { .. });
     cluster.run(ms(200));
     assert!(cluster.has_key(&lock_key(b"lock", 1)));
     // A late duplicate of the disconnection report changes nothing.
@@ -385,7 +386,7 @@ fn a_lock_held_in_a_crashed_leader_is_freed_before_its_lease_expires() {
     assert_eq!(cluster.reply(second), None, "it waits");
     cluster.world.crash(leader);
     cluster.run(ms(1_000));
-    assert!(matches!(cluster.reply(second), Some(CommandOutcome::Locked { .. })));
+    assert_matches!(cluster.reply(second), Some(CommandOutcome::Locked { .. }));
 }
 
 #[test]
@@ -448,10 +449,10 @@ fn malformed_commands_are_answered_and_change_nothing() {
     assert_eq!(cluster.reply(asked), Some(CommandOutcome::Refused(StoreRefusal::Malformed)));
     let all = cluster.query(A, &StoreQuery::Range(RangeQuery::of(KeyRange::all())));
     cluster.run(ms(100));
-    assert!(matches!(
+    assert_matches!(
         cluster.reply(all),
         Some(CommandOutcome::Done(store::OperationOutcome::Range { count: 0, .. }))
-    ));
+    );
 }
 
 #[test]

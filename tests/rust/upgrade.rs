@@ -5,6 +5,7 @@
 //! `tests/data/member-v1.json` has the files that a member of version 1 leaves on its disk: its write-ahead
 //! log and a snapshot. `member-v2.json` has the same for version 2.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -91,7 +92,7 @@ fn messages_of_version_1_are_read_from_their_frames() {
     }
     assert!(count >= 14, "{count} messages");
     let mut pinned = bytes_of(&pinned("wire")["frame"]);
-    assert!(matches!(frame::take_shared(&mut pinned, 100), Ok(Some(frame)) if frame.version == FIRST));
+    assert_matches!(frame::take_shared(&mut pinned, 100), Ok(Some(frame)) if frame.version == FIRST);
 }
 
 /// Apart from the version number, this build writes the same bytes as version 1, with three additions: an end

@@ -1,5 +1,7 @@
 //! After any crash, the write-ahead log has all synced records. Damage is reported.
 
+use std::assert_matches;
+
 use coterie_core::base::id::NodeId;
 use coterie_core::base::random::Random;
 use coterie_core::base::wal::{
@@ -150,7 +152,7 @@ fn a_failed_sync_is_never_retried() {
     let first = queue(&mut wal, &[b"one"]);
     files.fail_next(FileAction::Sync);
     let error = wal.end_sync(first.run(&mut files)).expect_err("the sync failed");
-    assert!(matches!(error, WalError::Disk(FileError { action: FileAction::Sync, .. })), "{error}");
+    assert_matches!(error, WalError::Disk(FileError { action: FileAction::Sync, .. }), "{error}");
     assert_eq!(wal.append(b"two"), Err(WalError::Poisoned));
     assert_eq!(wal.checkpoint(b"two"), Err(WalError::Poisoned));
     assert!(wal.begin_sync().is_none());
@@ -215,7 +217,7 @@ fn a_record_larger_than_the_queue_changes_nothing() {
     let (mut wal, _) = open(&mut files);
     wal.append(b"one").expect("queued");
     let refused = wal.checkpoint_encoded(&Huge).expect_err("1 GiB and its length");
-    assert!(matches!(refused, WalError::TooLarge { .. }), "{refused}");
+    assert_matches!(refused, WalError::TooLarge { .. }, "{refused}");
     sync(&mut wal, &mut files);
     let (_, recovery) = open(&mut files);
     assert_eq!(bytes(&recovery), [b"one"]);
@@ -329,7 +331,7 @@ fn stale_bytes_of_another_segment_are_never_read() {
     files.write("0000000000000002.wal", end as u64, stale).expect("written");
     let error =
         Wal::open(&mut files, SMALL).expect_err("somebody has written there, and no batch of this journal");
-    assert!(matches!(error, WalError::Rotten { offset, .. } if offset == end as u64), "{error}");
+    assert_matches!(error, WalError::Rotten { offset, .. } if offset == end as u64, "{error}");
 }
 
 #[test]
@@ -354,7 +356,7 @@ fn a_damaged_last_batch_is_distinguished_from_a_torn_one() {
             }
             assert!(files.flip(FILE, offset, 5));
             let error = Wal::open(&mut files, SMALL).expect_err("an acknowledged batch");
-            assert!(matches!(error, WalError::Rotten { offset: 72, .. }), "{offset}: {error}");
+            assert_matches!(error, WalError::Rotten { offset: 72, .. }, "{offset}: {error}");
         }
     }
     // A damaged end mark loses no records.
@@ -394,7 +396,7 @@ fn a_lost_tail_is_an_error_until_the_loss_is_accepted() {
         }
         refused += 1;
         assert!(Wal::open(&mut files, SMALL).is_err(), "seed {seed}: the attempt has changed nothing");
-        assert!(matches!(Wal::accept_loss(&mut files), Ok(Some(_))), "seed {seed}");
+        assert_matches!(Wal::accept_loss(&mut files), Ok(Some(_)), "seed {seed}");
         let (mut wal, left) =
             Wal::open(&mut files, SMALL).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         wal.append(b"more").expect("queued");
@@ -435,7 +437,7 @@ fn a_truncated_log_is_refused_at_any_length() {
         let mut files = whole.clone();
         assert!(files.cut(FILE, length));
         let opened = Wal::open(&mut files, SMALL);
-        assert!(matches!(opened, Err(WalError::Rotten { .. })), "{length}: {opened:?}");
+        assert_matches!(opened, Err(WalError::Rotten { .. }), "{length}: {opened:?}");
     }
     // Files of version 1 have no end mark.
     let first = WalSettings { version: 1, ..SMALL };
@@ -486,7 +488,7 @@ fn accepting_a_loss_keeps_the_records_before_the_damage() {
     assert_eq!(open(&mut files).1.records.len(), 12);
     let damaged = "0000000000000003.wal";
     assert!(files.flip(damaged, 900, 1));
-    assert!(matches!(Wal::open(&mut files, SMALL), Err(WalError::Rotten { .. })));
+    assert_matches!(Wal::open(&mut files, SMALL), Err(WalError::Rotten { .. }));
     let lost = Wal::accept_loss(&mut files).expect("a beginning is there").expect("damage");
     assert_eq!((&*lost.segment, lost.offset), (damaged, 32 + 24 + 4 + 700));
     let (mut wal, recovery) = open(&mut files);
@@ -497,7 +499,7 @@ fn accepting_a_loss_keeps_the_records_before_the_damage() {
     assert_eq!(open(&mut files).1.records.len(), 6);
     // If the first batch is damaged, there is nothing to keep.
     files.flip("0000000000000001.wal", 100, 1);
-    assert!(matches!(Wal::accept_loss(&mut files), Err(WalError::Rotten { .. })));
+    assert_matches!(Wal::accept_loss(&mut files), Err(WalError::Rotten { .. }));
 }
 
 #[test]
@@ -567,7 +569,7 @@ fn out_of_range_segment_and_batch_numbers_are_not_accepted() {
     let mut within = files.clone();
     within.write("0000000000000001.wal", 0, &forged(24)).expect("written");
     let error = Wal::open(&mut within, SMALL).expect_err("the first batch cannot be the last of all");
-    assert!(matches!(error, WalError::Rotten { offset: 0, .. }), "{error}");
+    assert_matches!(error, WalError::Rotten { offset: 0, .. }, "{error}");
 }
 
 #[test]
@@ -598,7 +600,7 @@ fn encoded_records_round_trip() {
     sync(&mut wal, &mut files);
     let (_, recovery) = open(&mut files);
     let error = recovery.decode::<RaftRecord>().expect_err("nonsense with a sound checksum");
-    assert!(matches!(error, WalError::Malformed { offset: 104, .. }), "{error:?}");
+    assert_matches!(error, WalError::Malformed { offset: 104, .. }, "{error:?}");
 }
 
 #[test]
@@ -616,7 +618,7 @@ fn braft_461_462_disk_full_while_the_checkpoint_is_written_keeps_the_old_log() {
     wal.checkpoint(&[9; 500]).expect("queued");
     let sync = wal.begin_sync().expect("a checkpoint is queued");
     let error = wal.end_sync(sync.run(&mut files)).expect_err("the disk is full");
-    assert!(matches!(error, WalError::Disk(FileError { reason: FileErrorReason::Full, .. })), "{error}");
+    assert_matches!(error, WalError::Disk(FileError { reason: FileErrorReason::Full, .. }), "{error}");
     assert_eq!(wal.append(b"more"), Err(WalError::Poisoned));
     for seed in 0..200 {
         let (mut files, mut random) = (files.clone(), Random::new(seed));
@@ -767,7 +769,7 @@ impl Model {
             files.halt_after(random.below(8));
             // An error means that the process died while opening the log. Otherwise it dies before writing.
             let died = Wal::open(files, SMALL);
-            assert!(matches!(died, Ok(_) | Err(WalError::Disk(_))), "seed {seed}: {died:?}");
+            assert_matches!(died, Ok(_) | Err(WalError::Disk(_)), "seed {seed}: {died:?}");
             self.die(files, random);
         }
         let (mut wal, recovery) =

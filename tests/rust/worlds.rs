@@ -1,5 +1,6 @@
 //! The standard simulations of Raft: random faults, all invariants, and progress once the faults heal.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use coterie_core::base::id::NodeId;
@@ -108,7 +109,7 @@ fn large_commands_on_slow_links_cause_no_election_and_delay_no_read() {
             let deadline = world.clock(leader) + ms(1_000);
             let read = world.request(leader, RaftRequest::Read { lease: false, deadline });
             run(&mut world, ms(60));
-            assert!(matches!(world.answer(read), Some(Ok(RaftAnswer::Read(_)))), "seed {seed}");
+            assert_matches!(world.answer(read), Some(Ok(RaftAnswer::Read(_))), "seed {seed}");
             run(&mut world, ms(940));
         }
         let (last_term, last_leader, last_commit) = state(&world);

@@ -38,7 +38,7 @@ use pyo3::inspect::PyStaticExpr;
 use pyo3::prelude::*;
 use pyo3::types::PyTuple;
 use pyo3::{Borrowed, IntoPyObjectExt as _, type_hint_union};
-use queue::AnswerTicket;
+use queue::AnswerSender;
 pub(crate) use queue::ClientQueue;
 use tokio::sync::oneshot;
 
@@ -97,7 +97,7 @@ type AnswerView<T> = fn(Python<'_>, T) -> PyReply;
 /// The caller that waits for the result of a call.
 enum CallWaiter<T> {
     Thread(oneshot::Sender<Finished<T>>),
-    EventLoop(AnswerTicket, AnswerView<T>),
+    EventLoop(AnswerSender, AnswerView<T>),
 }
 
 impl<T: Send + 'static> CallWaiter<T> {
@@ -105,7 +105,7 @@ impl<T: Send + 'static> CallWaiter<T> {
     fn finish(self, finished: Finished<T>) {
         match self {
             Self::Thread(sender) => drop(sender.send(finished)),
-            Self::EventLoop(ticket, view) => ticket.send(Box::new(move |py| show(py, finished, view))),
+            Self::EventLoop(sender, view) => sender.send(Box::new(move |py| show(py, finished, view))),
         }
     }
 }
@@ -355,14 +355,14 @@ impl ClientCore {
 
     /// Ask the limit ``(n, per, fixed_window)`` for ``cost`` units, and return ``(allowed, remaining, retry_after,
     /// reset_after)``. These times are in milliseconds. ``expects_room`` saves the read that lets a refusal write nothing.
-    /// The call raises after ``patience`` seconds if no member answers at all.
+    /// The call raises after ``max_silence`` seconds if no member answers at all.
     fn limit_rate(
         &self,
         key: &Arg<'_>,
         limit: (u64, u64, bool),
         cost: u64,
         expects_room: bool,
-        patience: Option<f64>,
+        max_silence: Option<f64>,
         how: CallMode<'_>,
     ) -> PyResult<Py<PyAny>> {
         let client = self.usable()?;
@@ -370,9 +370,14 @@ impl ClientCore {
         let request = (text(key)?, RateLimit { n, per, fixed_window }, cost);
         call(how.py, Some(client), how.to, convert::rate_decision, |waiter| {
             let done = |answer| waiter.finish(answer);
-            match patience.map(duration) {
-                Some(patience) => {
-                    client.limit_rate(request, expects_room, how.timeout, client.unless_down(patience, done));
+            match max_silence.map(duration) {
+                Some(max_silence) => {
+                    client.limit_rate(
+                        request,
+                        expects_room,
+                        how.timeout,
+                        client.unless_down(max_silence, done),
+                    );
                 }
                 None => client.limit_rate(request, expects_room, how.timeout, done),
             }

@@ -1,4 +1,4 @@
-//! What a worker and its processes do for each job. `coterie.tasks._protocol` describes how they talk.
+//! What a worker and its processes do for each job. `coterie.tasks._process.protocol` describes how they talk.
 //!
 //! ```text
 //!   worker:  Holdings ◄── starts and ends ── Scoreboard ◄── ClaimedJob ◄── QueuedJobs  :process

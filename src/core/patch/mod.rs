@@ -13,6 +13,7 @@
 //! assert_eq!(patch::apply(old.as_bytes(), &[&change]).unwrap(), new.as_bytes());
 //! ```
 
+mod opcodes;
 mod pickles;
 
 use std::ops::Range;

@@ -2,12 +2,10 @@
 //!
 //! A pickle numbers its values, and refers to a repeated one, such as an attribute's name, by that number. So one new
 //! value changes all later references. It also moves the borders of all later frames. The relative form has no
-//! frames, and gives each reference in relation to an earlier reference. Python's `pickletools` describes the opcodes.
+//! frames, and gives each reference in relation to an earlier reference.
 
-const FRAME: u8 = 0x95;
-const PROTO: u8 = 0x80;
-const BINGET: u8 = b'h';
-const LONG_BINGET: u8 = b'j';
+use super::opcodes::{BINGET, FRAME, LONG_BINGET, PROTO, next_instruction};
+
 /// In the relative form: the same value as that of the reference that is this many (one byte) references back.
 const REPEATED: u8 = BINGET;
 /// In the relative form: the number of the previous reference of this kind, plus this difference (four bytes).
@@ -82,39 +80,4 @@ pub(super) fn from_relative(mut relative: &[u8]) -> Option<Vec<u8>> {
     }
     out.extend_from_slice(relative);
     Some(out)
-}
-
-/// Splits off an opcode with its argument; `None` at `STOP`, and at anything that protocol 4 does not write.
-fn next_instruction<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let (opcode, rest) = input.split_first()?;
-    let argument: usize = match *opcode {
-        b'('
-        | b')'
-        | b'0'
-        | b'1'
-        | b'N'
-        | b'Q'
-        | b'R'
-        | b']'
-        | b'a'
-        | b'b'
-        | b'e'
-        | b's'
-        | b't'
-        | b'u'
-        | b'}'
-        | 0x81
-        | 0x85..=0x89
-        | 0x8f..=0x94 => 0,
-        b'K' | BINGET | PROTO | 0x82 => 1,
-        b'M' | 0x83 => 2,
-        b'J' | LONG_BINGET | 0x84 => 4,
-        b'G' | FRAME => 8,
-        // Text, bytes and long integers begin with their length.
-        b'C' | 0x8a | 0x8c => 1 + usize::from(*rest.first()?),
-        b'B' | b'X' | 0x8b => (u32::from_le_bytes(*rest.first_chunk()?) as usize).checked_add(4)?,
-        0x8d | 0x8e => usize::try_from(u64::from_le_bytes(*rest.first_chunk()?)).ok()?.checked_add(8)?,
-        _ => return None,
-    };
-    input.split_off(..argument.checked_add(1)?)
 }

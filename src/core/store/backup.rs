@@ -342,6 +342,8 @@ impl BackupKeyMap {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::replica::StateMachine as _;
     use crate::store::{
@@ -440,7 +442,7 @@ mod tests {
         let full = backup(&store);
         let differential = Bytes::from(differential_backup(&base, &full).expect("backups"));
         assert_eq!(combine_backups(&base, &differential).as_deref(), Ok(&full[..]));
-        assert!(matches!(combine_backups(&full, &differential), Err((true, _))));
+        assert_matches!(combine_backups(&full, &differential), Err((true, _)));
         assert_eq!(
             [&full, &differential].map(|it| source_of_backup(it)),
             [Some((IDENTITY, store.revision())); 2]
@@ -448,7 +450,7 @@ mod tests {
         for at in 0..differential.len() {
             let mut damaged = differential.to_vec();
             damaged[at] ^= 1;
-            assert!(matches!(combine_backups(&base, &damaged.into()), Err((false, _))), "byte {at}");
+            assert_matches!(combine_backups(&base, &damaged.into()), Err((false, _)), "byte {at}");
         }
     }
 

@@ -642,6 +642,8 @@ fn backoff(refusals: u32) -> Duration {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::client::{AnswerHandler, now};
     use coterie_core::base::id::NodeId;
@@ -728,15 +730,15 @@ mod tests {
 
     #[test]
     fn a_session_opens_on_a_slow_cluster_and_commands_time_out_meanwhile() {
-        let patience = Duration::from_secs(10);
+        let timeout = Duration::from_secs(10);
         let (keep, kept) = crossbeam_channel::unbounded();
         let client = Client::new(Arc::new(SlowMember(keep)), ClientSettings::default());
         client.command(&command(0), Duration::from_secs(60), |_| {});
-        let (_, open) = kept.recv_timeout(patience).expect("an attempt with enough time");
+        let (_, open) = kept.recv_timeout(timeout).expect("an attempt with enough time");
 
         let (sender, answers) = crossbeam_channel::unbounded();
         client.command(&command(1), Duration::from_millis(10), move |answer| drop(sender.send(answer)));
-        assert!(matches!(answers.recv_timeout(patience), Ok(Err(ClientFailure::Unavailable(_)))));
+        assert_matches!(answers.recv_timeout(timeout), Ok(Err(ClientFailure::Unavailable(_))));
 
         open(Ok(asks::MemberAnswer::Session(7)));
         let (sent, _) = kept.try_recv().expect("the first command");

@@ -23,10 +23,10 @@ impl Client {
     }
 
     /// Returns the callback for a call. `done` gets its result, or an unknown outcome if the client is in contact with
-    /// no member after `patience`. The call then goes on.
-    pub fn unless_down<T, D: OnDone<T>>(&self, patience: Duration, done: D) -> impl OnDone<T> + use<T, D> {
+    /// no member after `max_silence`. The call then goes on.
+    pub fn unless_down<T, D: OnDone<T>>(&self, max_silence: Duration, done: D) -> impl OnDone<T> + use<T, D> {
         let waiting = Arc::new(Mutex::new(Some(done)));
-        self.inner.check_contact_later(patience, Arc::clone(&waiting));
+        self.inner.check_contact_later(max_silence, Arc::clone(&waiting));
         move |result| locked(&waiting).take().map_or((), |done| done(result))
     }
 }
@@ -34,16 +34,16 @@ impl Client {
 impl ClientInner {
     fn check_contact_later<T>(
         self: &Arc<Self>,
-        patience: Duration,
+        max_silence: Duration,
         waiting: Arc<Mutex<Option<impl OnDone<T>>>>,
     ) {
-        let pause = patience.saturating_sub(Duration::from_nanos(self.now().as_nanos() % CHECK_NANOS));
+        let pause = max_silence.saturating_sub(Duration::from_nanos(self.now().as_nanos() % CHECK_NANOS));
         self.run_later(pause, move |inner| {
             if locked(&waiting).is_none() || inner.is_closed() {
                 return;
             }
             if inner.transport.is_in_contact() {
-                inner.check_contact_later(patience, waiting);
+                inner.check_contact_later(max_silence, waiting);
             } else if let Some(done) = locked(&waiting).take() {
                 done(Err(ClientFailure::Unknown(inner.transport.trouble())));
             }

@@ -315,6 +315,8 @@ pub(super) fn read_if_exists(path: &Path) -> StorageResult<Option<Vec<u8>>> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -346,6 +348,6 @@ mod tests {
         *damaged.last_mut().expect("bytes") ^= 1;
         fs::write(path.join(IDENTITY), damaged).expect("written");
         let directory = DataDirectory::open(&path, 1 << 16).expect("free again");
-        assert!(matches!(directory.read_identity(), Err(MemberFailure::Storage { .. })));
+        assert_matches!(directory.read_identity(), Err(MemberFailure::Storage { .. }));
     }
 }

@@ -567,6 +567,8 @@ impl ResponseHead {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     /// The end of a head that [`passed_on`] returns.
@@ -658,7 +660,7 @@ mod tests {
         assert_eq!(known(read("HTTP/1.1 200 OK\r\nContent-Length: 7\r\n\r\n", false)), Some(7));
         assert_eq!(known(read("HTTP/1.1 200 OK\r\nContent-Length: 7\r\n\r\n", true)), Some(0));
         assert_eq!(known(read("HTTP/1.1 304 Not Modified\r\nContent-Length: 7\r\n\r\n", false)), Some(0));
-        assert!(matches!(read("HTTP/1.0 200 OK\r\n\r\n", false), Ok(Some(Body::UntilClose))));
+        assert_matches!(read("HTTP/1.0 200 OK\r\n\r\n", false), Ok(Some(Body::UntilClose)));
         let ambiguous = "HTTP/1.1 200 OK\r\nContent-Length: 7\r\nTransfer-Encoding: chunked\r\n\r\n";
         assert!(read(ambiguous, false).is_err());
         let text = b"HTTP/1.0 200 OK\r\nA: 1\r\nConnection: X\r\nX: 2\r\n\r\n";

@@ -211,7 +211,7 @@ struct WireHello {
     tail: HelloTail,
 }
 
-/// The last fields of a hello. Four unused flags are sent with them, because 0.10.0 expects this layout.
+/// The last fields of a hello. Four unused flags are sent with them, because the last release reads this layout, and no version is agreed yet.
 #[derive(Default)]
 struct HelloTail {
     /// See [`NetworkStream::route`].
@@ -466,6 +466,8 @@ fn decode<T: Decode>(part: Bytes) -> Result<T, HandshakeError> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
@@ -594,12 +596,12 @@ mod tests {
             in_time(Duration::from_millis(100), accept(&mut right, (&own, 7), VERSION, None, |_, _| None))
                 .await
         };
-        assert!(matches!(outcome(b"GET / HTTP/1.1\r\n\r\n", false).await, Err(Garbage(_))));
-        assert!(matches!(outcome(b"coterie\x01\xff\xff\xff\xff\0\0\0\0", false).await, Err(Garbage(_))));
-        assert!(matches!(outcome(b"coterie\x01\x01\0\0\0\0\0\0\0x", false).await, Err(Garbage(_))));
-        assert!(matches!(outcome(b"coterie\x01\x09\0\0\0\0\0\0\0x", true).await, Err(Network(_))));
-        assert!(matches!(outcome(b"coterie\x01\x09\0\0\0", false).await, Err(TooSlow)));
-        assert!(matches!(outcome(b"", false).await, Err(TooSlow)));
+        assert_matches!(outcome(b"GET / HTTP/1.1\r\n\r\n", false).await, Err(Garbage(_)));
+        assert_matches!(outcome(b"coterie\x01\xff\xff\xff\xff\0\0\0\0", false).await, Err(Garbage(_)));
+        assert_matches!(outcome(b"coterie\x01\x01\0\0\0\0\0\0\0x", false).await, Err(Garbage(_)));
+        assert_matches!(outcome(b"coterie\x01\x09\0\0\0\0\0\0\0x", true).await, Err(Network(_)));
+        assert_matches!(outcome(b"coterie\x01\x09\0\0\0", false).await, Err(TooSlow));
+        assert_matches!(outcome(b"", false).await, Err(TooSlow));
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Clients over TCP: they find a member, find the leader, and fail over when members stop.
 
+use std::assert_matches;
 use std::env;
 use std::io::Read as _;
 use std::process::{Command, Stdio};
@@ -246,7 +247,7 @@ fn a_client_without_the_secret_is_refused_at_once() {
         Client::new(ClientNetwork::start(endpoints, true).expect("a thread"), ClientSettings::default());
     let begun = Instant::now();
     let failure = put(&client, "x", "1").expect_err("refused");
-    assert!(matches!(failure, ClientFailure::Auth(_)), "{failure:?}");
+    assert_matches!(failure, ClientFailure::Auth(_), "{failure:?}");
     assert!(begun.elapsed() < TIMEOUT / 2);
 }
 
@@ -260,7 +261,7 @@ fn an_unreachable_cluster_is_reported_as_unavailable_after_the_timeout() {
     let begun = Instant::now();
     let put = StoreCommand::Put(Put::new(Bytes::from_static(b"x"), Bytes::new()));
     let failure = wait(|done| client.command(&put, Duration::from_millis(300), done)).expect_err("nobody");
-    assert!(matches!(failure, ClientFailure::Unavailable(_)), "{failure:?}");
+    assert_matches!(failure, ClientFailure::Unavailable(_), "{failure:?}");
     assert!(begun.elapsed() >= Duration::from_millis(300));
 }
 
@@ -273,7 +274,7 @@ fn an_oversized_command_is_refused_without_closing_the_connection() {
     let before = accepted();
     for bytes in [9 << 20, 5 << 20, 2 << 20] {
         let refused = put(&client, "k", &"v".repeat(bytes));
-        assert!(matches!(refused, Err(ClientFailure::Refused(_))), "{bytes} bytes: {refused:?}");
+        assert_matches!(refused, Err(ClientFailure::Refused(_)), "{bytes} bytes: {refused:?}");
     }
     assert_eq!(accepted(), before);
 }
@@ -286,5 +287,5 @@ fn closing_a_client_releases_its_locks_and_refuses_further_calls() {
     wait(|done: Box<dyn FnOnce(()) + Send>| one.close(move || done(())));
     assert!(held.lost().is_lost());
     assert!(acquire(&other, "lock", false).is_some());
-    assert!(matches!(put(&one, "k", "v"), Err(ClientFailure::Stopped(_))));
+    assert_matches!(put(&one, "k", "v"), Err(ClientFailure::Stopped(_)));
 }

@@ -1,5 +1,6 @@
 //! What a member does while one command keeps it busy, and while it can do nothing.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -61,9 +62,9 @@ fn only_its_owner_renews_a_lease_during_a_large_deletion() {
     let renewal = MemberRequest::Lease { lease: grant(&mut owner), renew: true };
 
     begin_large_deletion(member);
-    assert!(matches!(owner.ask(renewal.clone()), Some(Ok(MemberAnswer::Lease { .. }))));
+    assert_matches!(owner.ask(renewal.clone()), Some(Ok(MemberAnswer::Lease { .. })));
     assert!(is_applying(member), "the renewal has waited for the deletion");
-    assert!(matches!(stranger.ask(renewal), Some(Err(ReplicaError::Denied(_)))));
+    assert_matches!(stranger.ask(renewal), Some(Err(ReplicaError::Denied(_))));
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Members start, write, stop and start again.
 
+use std::assert_matches;
+
 use coterie_core::replica::Consistency;
 use coterie_core::replica::asks::{MemberAnswer, MemberChange, MemberRequest};
 use coterie_net::node::{Member, MemberPart, StartError};
@@ -109,20 +111,20 @@ fn an_added_member_catches_up_and_votes_once_promoted() {
     group.start_one("d");
     let add = MemberChange::Add { name: "d".to_owned(), address };
     let added = ask(&group.members[&leader], MemberRequest::Change(vec![add]));
-    assert!(matches!(added, Ok(MemberAnswer::Changed(_))), "{added:?}");
+    assert_matches!(added, Ok(MemberAnswer::Changed(_)), "{added:?}");
     let id = group.members["d"].id();
     eventually("a learner that has all", || (group.members["d"].status().revision == 2).then_some(()));
     let promoted = eventually("a promotion", || {
         let promote = MemberChange::Promote { id, weight: 1 };
         ask(&group.members[&leader], MemberRequest::Change(vec![promote])).ok()
     });
-    assert!(matches!(promoted, MemberAnswer::Changed(_)));
+    assert_matches!(promoted, MemberAnswer::Changed(_));
     // With one of the four voters down, the other three are a bare majority, so the new member is needed.
     let other = group.members.keys().find(|name| **name != leader && *name != "d").expect("another").clone();
     group.kill(&other);
     put(&group.members["d"], "y", "2").expect("written");
     let removed = ask(&group.members[&leader], MemberRequest::Change(vec![MemberChange::Remove(id)]));
-    assert!(matches!(removed, Ok(MemberAnswer::Changed(_))), "{removed:?}");
+    assert_matches!(removed, Ok(MemberAnswer::Changed(_)), "{removed:?}");
     let members = eventually("a membership", || {
         let members = group.members[&leader].status().members;
         (members.len() == 3).then_some(members)

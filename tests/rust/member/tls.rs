@@ -1,5 +1,6 @@
 //! Mutual TLS: only certificates from the same authority are accepted.
 
+use std::assert_matches;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{TcpListener, TcpStream};
 
@@ -100,7 +101,7 @@ fn a_reset_during_the_handshake_is_not_reported_as_a_certificate_error() {
         let outcome = runtime.block_on(Protection::Certificates(&tls, None).connect(&address));
         let Err(HandshakeError::Network(error)) = outcome else { panic!("no network error: {outcome:?}") };
         // Wine reports a reset as the end of the stream.
-        assert!(matches!(error.kind(), ErrorKind::ConnectionReset | ErrorKind::UnexpectedEof), "{error}");
+        assert_matches!(error.kind(), ErrorKind::ConnectionReset | ErrorKind::UnexpectedEof, "{error}");
     }
     breaks.join().expect("it ended");
 }

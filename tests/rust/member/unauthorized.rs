@@ -1,6 +1,7 @@
 //! Requests over raw client connections. Unauthorized or malformed connections are refused, counted and
 //! harmless.
 
+use std::assert_matches;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
@@ -73,7 +74,7 @@ fn a_connection_stays_usable_after_a_refused_watch() {
     let mut client = Client::connect(&group.peers["a"]).expect("a connection");
     let refused = client.ask(MemberRequest::Watch { watch: Bytes::from_static(b"?") });
     assert_eq!(refused, Some(Err(ReplicaError::Malformed)));
-    assert!(matches!(client.ask(MemberRequest::Status), Some(Ok(_))));
+    assert_matches!(client.ask(MemberRequest::Status), Some(Ok(_)));
 }
 
 #[test]
@@ -201,7 +202,7 @@ fn invalid_connections_are_refused_and_counted_without_harming_the_cluster() {
     counted("other_clusters", 1);
     let impostor =
         Hello { party: ConnectionParty::Peer, name: "b".to_owned(), id: NodeId(7), ..hello("coterie") };
-    assert!(matches!(refusal_of(&impostor, Some(secret)), HandshakeRefusal::NameTaken { .. }));
+    assert_matches!(refusal_of(&impostor, Some(secret)), HandshakeRefusal::NameTaken { .. });
     counted("names_taken", 1);
 
     let mut garbage = TcpStream::connect(address).expect("a connection");

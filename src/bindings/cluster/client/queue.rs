@@ -21,7 +21,7 @@ type QueuedResult = Box<dyn FnOnce(Python<'_>) -> PyResult<Py<PyAny>> + Send>;
 #[pyclass(frozen, module = "coterie._coterie")]
 pub(crate) struct ClientQueue {
     shared: ProcessBound<Arc<SharedFutures>>,
-    /// The pending futures, keyed by the slot number in their `AnswerTicket`.
+    /// The pending futures, keyed by the slot number in their `AnswerSender`.
     futures: Mutex<BTreeMap<usize, Py<PyAny>>>,
 }
 
@@ -30,22 +30,22 @@ struct SharedFutures {
     wakeups: WakeupChannel,
 }
 
-/// A one-time permit to send a result to the queue. If the ticket is dropped without a result, the queue just
+/// A one-time permit to send a result to the queue. If the sender is dropped without a result, the queue just
 /// frees the future's slot.
-pub(super) struct AnswerTicket {
+pub(super) struct AnswerSender {
     shared: Arc<SharedFutures>,
     slot: usize,
     result: Option<QueuedResult>,
 }
 
-impl AnswerTicket {
-    /// Stores the result in the ticket. The ticket's `Drop` then sends it to the queue.
+impl AnswerSender {
+    /// Stores the result in the sender. The sender's `Drop` then sends it to the queue.
     pub(super) fn send(mut self, result: QueuedResult) {
         self.result = Some(result);
     }
 }
 
-impl Drop for AnswerTicket {
+impl Drop for AnswerSender {
     fn drop(&mut self) {
         let mut finished = locked(&self.shared.finished);
         // The event loop takes all results at once, so only the first result of a batch needs to wake it.
@@ -59,15 +59,15 @@ impl Drop for AnswerTicket {
 }
 
 impl ClientQueue {
-    /// Registers `future`, and returns a ticket for sending its result.
-    pub(super) fn expect(&self, future: Bound<'_, PyAny>) -> PyResult<AnswerTicket> {
+    /// Registers `future`, and returns the sender of its result.
+    pub(super) fn expect(&self, future: Bound<'_, PyAny>) -> PyResult<AnswerSender> {
         let shared = Arc::clone(self.shared.get()?);
         let py = future.py();
         let future = future.unbind();
         guard::attached(py, &self.futures, |futures| {
             let slot = futures.last_key_value().map_or(0, |(last, _)| last + 1);
             futures.insert(slot, future);
-            AnswerTicket { shared, slot, result: None }
+            AnswerSender { shared, slot, result: None }
         })
     }
 }

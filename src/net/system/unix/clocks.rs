@@ -8,10 +8,10 @@ use rustix::time::{ClockId, clock_gettime};
 /// Returns the current time on a clock that also runs while the machine is suspended: a lease must not
 /// outlive a suspension.
 pub fn now() -> Instant {
-    #[cfg(target_os = "linux")]
-    return read(ClockId::Boottime);
-    #[cfg(not(target_os = "linux"))]
-    read(ClockId::Monotonic)
+    cfg_select! {
+        target_os = "linux" => read(ClockId::Boottime),
+        _ => read(ClockId::Monotonic),
+    }
 }
 
 /// Returns the wall-clock time. It may jump, so no lock depends on it.

@@ -68,11 +68,9 @@ pub(crate) fn trim_memory() {
 
 /// Returns false if this is certainly not the main thread of the process.
 pub fn may_be_main_thread() -> bool {
-    #[cfg(target_os = "linux")]
-    return rustix::thread::gettid() == rustix::process::getpid();
-    #[cfg(not(target_os = "linux"))]
-    // SAFETY: the call takes no arguments and cannot fail.
-    unsafe {
-        libc::pthread_main_np() != 0
+    cfg_select! {
+        target_os = "linux" => rustix::thread::gettid() == rustix::process::getpid(),
+        // SAFETY: the call takes no arguments and cannot fail.
+        _ => unsafe { libc::pthread_main_np() != 0 },
     }
 }
