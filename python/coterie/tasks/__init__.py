@@ -1,21 +1,23 @@
 """Background tasks: `Tasks` registers functions, `Task.enqueue` returns a `Job`, and `coterie worker` runs it."""
 
 # The rules of jobs are a state machine in Rust, `src/core/store/queue`. This package encodes calls, runs functions, and
-# sends that machine its commands. Its directories say where the code runs. Each imports only from those below it:
+# sends that machine its commands. Its directories say where the code mainly runs. At its top, a module imports only from
+# its own row and later ones:
 #
 #   _testing   in a test, which runs the jobs itself
 #   _worker    in a worker's main process
 #   _program   in the program that enqueues jobs
 #   _process   in a process that a worker has started for jobs
 #
-# The modules beside them serve all four. `_store` has the registered functions and the requests to the machine.
+# The modules beside them are shared. `_store` has the registered functions, and sends the commands with
+# `_cluster/recipes/queues`.
 #
-# The way of a job:
+# The way of a job, which is one enqueued call of a task:
 #
 # 1. `_program/task.py`: `Task.enqueue` has `_program/batches.py` encode the call with `_values.py`, and store it.
-# 2. `_worker/job_loop.py`: `run_jobs` takes the job, and `_worker/processes.py` sends it to a process.
-# 3. `_process/main.py` receives it, and `_process/running.py` calls the function.
-# 4. `_worker/settling.py` stores how the try has ended. The same command takes the next job.
+# 2. `_worker/worker.py` runs `job_loop.py`, which has `settling.py` take the job, and `processes.py` send it to a process.
+# 3. `_process/main.py` receives it, `running.py` calls the function, and `protocol.py` notes the outcome in shared memory.
+# 4. `_worker/settling.py` stores that outcome. The same command takes the next job.
 # 5. `_program/job.py`: `Job.result` waits for that end with `_waiting_sync.py`, and `_states.py` decodes the result.
 
 from typing import TYPE_CHECKING

@@ -229,7 +229,7 @@ class _Space(Budget):
 
 
 class JobStore:
-    """The queue, the tasks and the results of one `Tasks` object."""
+    """The tasks of one `Tasks` object, and the requests to the queue that holds their jobs and results."""
 
     keeps_history = False
     reserved_share = DEFAULT_RESERVE

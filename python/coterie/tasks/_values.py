@@ -47,7 +47,7 @@ Rebuilder = Callable[..., object]
 #: What `tagged_json` gets for a value: the name and the content of its tag, None and its stand-in, or None for its base type.
 _Tag = tuple[str | None, object] | None
 
-# Each stored call has this member, so that a later release can tell its format.
+# Each stored call has this number, so that a later release can tell its format.
 _FORMAT = 2
 _TAGGED_JOB = b'{"tagged": true, '
 # Release 0.10.0 appends this to the task of a job with tags.

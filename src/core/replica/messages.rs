@@ -110,7 +110,7 @@ pub enum ReplicaMessage {
         asked: u64,
         /// The time since 1970 by the sender's wall clock.
         wall: Duration,
-        /// Always `None`. Members of the last release expect the field during a rolling upgrade.
+        /// Always `None`. Members of 0.11.0 expect the field during a rolling upgrade.
         unused: Option<Duration>,
     },
 }

@@ -211,7 +211,7 @@ struct WireHello {
     tail: HelloTail,
 }
 
-/// The last fields of a hello. Four unused flags are sent with them, because the last release reads this layout, and no version is agreed yet.
+/// The last fields of a hello. Four unused flags are sent with them, because 0.11.0 expects this layout.
 #[derive(Default)]
 struct HelloTail {
     /// See [`NetworkStream::route`].

@@ -12,7 +12,8 @@ from unittest import mock
 import pytest
 
 import coterie
-from coterie.tasks import Postpone, Tasks, _draining, current_job
+from coterie.tasks import Postpone, Tasks, current_job
+from coterie.tasks._testing import draining
 from support.waiting import eventually
 
 
@@ -101,7 +102,7 @@ def test_a_timeout_of_a_hook_that_expires_before_the_task_begins_is_not_lost(tas
 
 
 def test_a_drain_ends_although_its_jobs_do_not(tasks, monkeypatch):
-    monkeypatch.setattr(_draining, "_TRIES_MAX", 10)
+    monkeypatch.setattr(draining, "_TRIES_MAX", 10)
     unknown = Tasks("shop", tasks.client).task(abs).enqueue(1)
     tasks.drain()
     assert unknown.status() == "waiting"

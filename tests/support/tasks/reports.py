@@ -36,8 +36,8 @@ class Clock:
         self.skew = 0.0
         monkeypatch.setattr(time, "time", lambda: self.now + self.skew)
         monkeypatch.setattr(QueueActivity, "now", lambda _: self.now)
-        for module in ("_reporting", "_schedules", "_tallies", "_timetables"):
-            monkeypatch.setattr(f"coterie.tasks.{module}.time", self)
+        for module in ("periodic", "reporting", "tallies", "timetables"):
+            monkeypatch.setattr(f"coterie.tasks._worker.{module}.time", self)
 
     def time(self) -> float:
         return self.now + self.skew

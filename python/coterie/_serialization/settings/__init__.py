@@ -1,7 +1,7 @@
 """Decides what workers see of the program's globals, if they import its modules again.
 
 They get copies of the globals that `settings=` names. Without it, they refuse to work if a global differs from the
-program's. Where the standard library's workers import too, that holds only for a *setting*: a global that always
+program's. Where the replaced library's workers import too, that holds only for a *setting*: a global that always
 starts with the same data.
 
 - `snapshots.py` is the program's side, and `receiver.py` the worker's. `calls.py` carries both with joblib's calls.

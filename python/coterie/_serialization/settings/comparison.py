@@ -37,7 +37,7 @@ class Policy(NamedTuple):
     #: The call that takes `settings`, with ``{}`` in its place.
     call: str
     #: Why the workers import, although the program may expect a fork. Then every difference is refused. If it is
-    #: empty, the standard library's workers import too, and only settings are compared.
+    #: empty, the replaced library's workers import too, and only settings are compared.
     reason: str = ""
 
 

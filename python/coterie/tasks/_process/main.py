@@ -25,7 +25,7 @@ from coterie.tasks._process.running import (
     run_call,
     run_call_in_loop,
 )
-from coterie.tasks._process.shared import SharedChild
+from coterie.tasks._process.shared import SharedProcess
 from coterie.tasks._process.stacks import StackServer
 from coterie.tasks._store import JobCall, JobStore
 
@@ -38,7 +38,7 @@ def main(numbers: Sequence[int], store: JobStore | None = None) -> None:
     runner = asyncio.Runner()
     with trees.Pipe(messages) as pipe:
         worker = WorkerConnection(pipe, Scoreboard(scoreboard))
-        _Child(worker, loop := runner.get_loop(), StackServer(trees.Pipe(stacks))).serve(store)
+        _Process(worker, loop := runner.get_loop(), StackServer(trees.Pipe(stacks))).serve(store)
     if not loop.is_closed():
         runner.close()
 
@@ -52,7 +52,7 @@ def serve(number: int) -> Sequence[int]:
 _ReadyJob = tuple[ClaimedJob, JobCall]
 
 
-class _Child:
+class _Process:
     """Sets the process up. If it has only one slot, its main thread then runs one job after another."""
 
     _store: JobStore
@@ -75,7 +75,7 @@ class _Child:
         plan = worker.plan
         this_process.has_one_job = plan.slots == 1
         this_process.is_stopping = worker.is_stopping
-        shared = SharedChild(worker, self._stacks, self._loop) if plan.slots > 1 else None
+        shared = SharedProcess(worker, self._stacks, self._loop) if plan.slots > 1 else None
         with contextlib.ExitStack() as stack:
             try:
                 store = store or plan.load()

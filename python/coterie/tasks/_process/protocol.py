@@ -7,8 +7,9 @@ The worker first sends a `StartupPlan`. Each later message is a kind and its con
 - From the process: "ready" with its warnings, or "not imported", "not ready" or "refused" with an `Outcome`. Then "look" if
   the worker must read the scoreboard now, and "stopped" at last. At any time, "call" enqueues through the worker.
 
-The process claims each job in the scoreboard before it begins, and then notes its stages and its end there. It rings the
-scoreboard's bell to have those ends stored, and to take further jobs. That part is in Rust, `src/bindings/jobs`.
+The *scoreboard* is memory that both share. The process claims each job there before it begins, and then notes its stages
+and its end. It rings the scoreboard's bell, which wakes the worker, to have those ends stored and to take further jobs.
+That part is in Rust, `src/bindings/jobs`.
 """
 
 from __future__ import annotations

@@ -41,7 +41,7 @@ _THREAD_INTERVAL = 0.05
 _NOWHERE: Place = None, None
 
 
-class SharedChild:
+class SharedProcess:
     """The main thread runs the event loop. One more thread receives the messages of the worker."""
 
     _store: JobStore

@@ -28,7 +28,7 @@ _AS_IT_IS = contextlib.nullcontext()
 
 
 class Batches:
-    """The jobs for some calls of a task. Creating it checks them all."""
+    """The jobs for some calls of a task. Creating it checks them all. If a job enqueues them, it is their *parent*."""
 
     def __init__(
         self,

@@ -1,4 +1,7 @@
-"""The loop of each process that runs jobs, in production, under `drain` and in simulations: settle, then run."""
+"""The loop that keeps one process supplied with jobs: settle, then run. Drains and simulations run it too.
+
+A *try* is one run of a job. To *settle* is to store how tries have ended, and to take the next jobs with the same command.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ class Request(NamedTuple):
     #: Whether it has further tries, and whether it will take any more.
     is_busy: bool
     goes_on: bool
-    #: How many jobs it can start now, and which it will start soon.
+    #: How many jobs it can start now, and which short ones it takes ahead, so that it need not wait for the store.
     slots: int
     ahead: Ahead | None = None
     #: The tries that have now run for `START_DELAY`, if the store keeps histories.

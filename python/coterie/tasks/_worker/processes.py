@@ -84,6 +84,7 @@ class JobProcess:
         # Guards the following attributes.
         self._lock = threading.Lock()
         report_delay = START_DELAY if store.keeps_history else None
+        # The tries that were sent to the process, and whose ends have not been read.
         self._holdings = Holdings(
             self._scoreboard, plan.slots, short_tasks, _ANSWER_TIMEOUT, report_delay, decode_outcome, REQUEUED
         )
@@ -313,7 +314,7 @@ class JobProcess:
             self.wake()
 
     def _send(self, message: bytes) -> None:
-        with self._sending, contextlib.suppress(OSError):  # `next_report` notices the death
+        with self._sending, contextlib.suppress(OSError):  # `_follow` notices the death
             self._connection.send_bytes(message)
 
     def _receive(self) -> tuple[str, Any]:
@@ -480,7 +481,7 @@ def new_template() -> templates.Template:
 
 
 def _arguments(numbers: str) -> list[str]:
-    """Return the arguments of an interpreter that passes an expression to `process_main.main`, with this one's flags and path."""
+    """Return the arguments of an interpreter that passes an expression to `_process.main.main`, with this one's flags and path."""
     path = [*map(os.fspath, sys.path)]
     imports = f"from {process_main.__name__} import main, serve"
     # These modules last as long as the process, so the garbage collector need not visit them, not even at exit.

@@ -142,7 +142,7 @@ class Settler:
         return self.begin(claims) if claims else []
 
     def needs_turn(self, task: str) -> bool:
-        """Return whether the jobs of a task have a rate limit."""
+        """Return whether the jobs of a task need a rate limit's permission to start."""
         return task in self._store.tasks and self._store.tasks[task].rate is not None
 
     # Beginning

@@ -17,7 +17,7 @@ from coterie.tasks._worker.tries import Ending, Try
 
 
 class Tally:
-    """The tries that have ended since the last `take`. It tells `PeriodicJobs` of the ends of its jobs."""
+    """The tries that have ended since the last `take`. It reports those of schedules to `PeriodicJobs`."""
 
     def __init__(self, periodic: PeriodicJobs) -> None:
         self._periodic = periodic

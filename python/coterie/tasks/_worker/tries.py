@@ -35,7 +35,7 @@ _END_OVERHEAD = 256
 
 
 class Try:
-    """A try that this worker has begun, and has not yet ended."""
+    """A try that this worker has begun, and has not yet ended. Only its `attempt` goes to the job's process."""
 
     #: The name of the task and its number of tries, once the job's process has found the task.
     task = ""

@@ -15,7 +15,10 @@ from coterie._base.inspection.origins import is_from_index
 from coterie.testing import _options
 
 _PACKAGE = f"{Path(__file__).parents[3]}{os.sep}"
-_RECIPES = tuple(_PACKAGE + str(Path(part)) for part in ("_cluster/recipes", "tasks"))
+_RECIPES = tuple(
+    _PACKAGE + str(Path(part))
+    for part in ("_cluster/recipes", "tasks", "django/_tasks.py", "django/_holds.py")
+)
 # The callers of a test, whose lines mean nothing to its author.
 _RUNNERS = frozenset({"_pytest", "pluggy", "pytest"})
 
