@@ -2,8 +2,8 @@
 //! answered exactly once and at its own index, and may run again only if its worker died. Planted bugs must
 //! be found.
 
-#[cfg(feature = "mutants")]
 use std::assert_matches;
+#[cfg(feature = "mutants")]
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -262,7 +262,7 @@ fn a_panic_in_a_pool_thread_is_reported_and_no_caller_hangs() {
     pool.terminate();
     let deadline = system::now() + Duration::from_secs(20);
     let stopped = pool.wait_stopped(deadline, || Ok::<_, ()>(())).expect("nobody interrupts");
-    assert_matches!(stopped, WaitEnd::Over, "{stopped:?}");
+    assert_matches!(stopped, WaitEnd::Over);
     pool.join_threads();
 }
 
