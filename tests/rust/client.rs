@@ -296,7 +296,7 @@ fn closing_releases_locks_and_fails_pending_acquires() {
     let ended = receiver.recv_timeout(TIMEOUT).expect("who waits hears of it");
     assert!(ended.is_err(), "{ended:?}");
     let late = run(&one, &StoreCommand::Put(Put::new(bytes("k"), bytes("v"))));
-    assert_matches!(late, Err(ClientFailure::Stopped(_)), "{late:?}");
+    assert_matches!(late, Err(ClientFailure::Stopped(_)));
     wait(|done| one.close(move || done(())));
 }
 

@@ -911,7 +911,7 @@ fn a_hard_object_does_not_delay_finding_a_violation_in_another() {
     let model = Register::new(0, Some(Sequences::new(texts)));
     let mut judge = Judge::new(model, hard.into_iter().chain([wrong]).collect(), MEMORY);
     let verdict = (0..10).find_map(|_| judge.advance(10_000));
-    assert_matches!(verdict, Some(Verdict::Violation { .. }), "{verdict:?}");
+    assert_matches!(verdict, Some(Verdict::Violation { .. }));
     assert_eq!(judge.part(), [wrong]);
 }
 

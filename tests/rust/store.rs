@@ -571,7 +571,7 @@ impl Log {
     fn grant(&mut self, lease: u64) {
         let ttl = Duration::from_secs(10);
         let reply = self.run(StoreCommand::Grant { lease, ttl, home: 0 });
-        assert_matches!(reply, CommandOutcome::Granted { .. }, "{reply:?}");
+        assert_matches!(reply, CommandOutcome::Granted { .. });
     }
 
     fn acquire(&mut self, name: &str, lease: u64) -> Option<CommandOutcome> {

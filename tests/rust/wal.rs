@@ -600,7 +600,7 @@ fn encoded_records_round_trip() {
     sync(&mut wal, &mut files);
     let (_, recovery) = open(&mut files);
     let error = recovery.decode::<RaftRecord>().expect_err("nonsense with a sound checksum");
-    assert_matches!(error, WalError::Malformed { offset: 104, .. }, "{error:?}");
+    assert_matches!(error, WalError::Malformed { offset: 104, .. });
 }
 
 #[test]

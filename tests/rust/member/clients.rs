@@ -247,7 +247,7 @@ fn a_client_without_the_secret_is_refused_at_once() {
         Client::new(ClientNetwork::start(endpoints, true).expect("a thread"), ClientSettings::default());
     let begun = Instant::now();
     let failure = put(&client, "x", "1").expect_err("refused");
-    assert_matches!(failure, ClientFailure::Auth(_), "{failure:?}");
+    assert_matches!(failure, ClientFailure::Auth(_));
     assert!(begun.elapsed() < TIMEOUT / 2);
 }
 
@@ -261,7 +261,7 @@ fn an_unreachable_cluster_is_reported_as_unavailable_after_the_timeout() {
     let begun = Instant::now();
     let put = StoreCommand::Put(Put::new(Bytes::from_static(b"x"), Bytes::new()));
     let failure = wait(|done| client.command(&put, Duration::from_millis(300), done)).expect_err("nobody");
-    assert_matches!(failure, ClientFailure::Unavailable(_), "{failure:?}");
+    assert_matches!(failure, ClientFailure::Unavailable(_));
     assert!(begun.elapsed() >= Duration::from_millis(300));
 }
 

@@ -57,7 +57,7 @@ fn a_torn_tail_is_repaired_but_a_missing_log_is_an_error() {
         fs::remove_file(file).expect("removed");
     }
     let outcome = Member::start(&group.config("a"));
-    assert_matches!(outcome, Err(StartError::Failure(MemberFailure::Storage { .. })), "{outcome:?}");
+    assert_matches!(outcome, Err(StartError::Failure(MemberFailure::Storage { .. })));
 }
 
 #[test]

@@ -111,7 +111,7 @@ fn an_added_member_catches_up_and_votes_once_promoted() {
     group.start_one("d");
     let add = MemberChange::Add { name: "d".to_owned(), address };
     let added = ask(&group.members[&leader], MemberRequest::Change(vec![add]));
-    assert_matches!(added, Ok(MemberAnswer::Changed(_)), "{added:?}");
+    assert_matches!(added, Ok(MemberAnswer::Changed(_)));
     let id = group.members["d"].id();
     eventually("a learner that has all", || (group.members["d"].status().revision == 2).then_some(()));
     let promoted = eventually("a promotion", || {
@@ -124,7 +124,7 @@ fn an_added_member_catches_up_and_votes_once_promoted() {
     group.kill(&other);
     put(&group.members["d"], "y", "2").expect("written");
     let removed = ask(&group.members[&leader], MemberRequest::Change(vec![MemberChange::Remove(id)]));
-    assert_matches!(removed, Ok(MemberAnswer::Changed(_)), "{removed:?}");
+    assert_matches!(removed, Ok(MemberAnswer::Changed(_)));
     let members = eventually("a membership", || {
         let members = group.members[&leader].status().members;
         (members.len() == 3).then_some(members)

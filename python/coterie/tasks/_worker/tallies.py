@@ -22,7 +22,7 @@ class Tally:
     def __init__(self, periodic: PeriodicJobs) -> None:
         self._periodic = periodic
         schedules = periodic.schedules()
-        self._periodic = {task.name for task, _ in schedules}
+        self._periodic_tasks = {task.name for task, _ in schedules}
         # The name of each schedule, by the start of the ids of its jobs.
         self._names = {_first_half(schedule.new_job_id()): schedule.name for _, schedule in schedules}
         self._lock = threading.Lock()
@@ -35,9 +35,9 @@ class Tally:
     def add(self, endings: Sequence[Ending]) -> None:
         """Count some tries."""
         with self._lock:
-            done, periodic = self._done, self._periodic
+            done, periodic_tasks = self._done, self._periodic_tasks
             for current, outcome in endings:
-                if outcome.kind != "done" or current.is_stopped or current.task in periodic:
+                if outcome.kind != "done" or current.is_stopped or current.task in periodic_tasks:
                     self._add_other(current, outcome)
                 else:
                     done[current.task].append(current.seconds or current.duration())
