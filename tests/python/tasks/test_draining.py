@@ -117,7 +117,8 @@ def test_ctrl_c_ends_a_drain_and_an_exit_only_a_try(tasks):
     interrupted = tasks.task(lambda: signal.default_int_handler(signal.SIGINT, None)).enqueue()
     with pytest.raises(KeyboardInterrupt):
         tasks.drain()
-    assert (exiting.status(), interrupted.status()) == ("failed", "waiting")
+    assert exiting.status() == "failed"
+    eventually(lambda: interrupted.status() == "waiting")  # Ctrl-C waits for no request
 
 
 def test_the_fixture_replaces_every_client(tasks, request):

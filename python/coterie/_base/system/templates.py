@@ -25,8 +25,11 @@ _REPLY = struct.Struct("=i")
 _DESCRIPTORS_MAX = 16
 # The most seconds between two looks whether a child has exited.
 _POLL_MAX = 0.02
-_NO_HANG = 0 if sys.platform == "win32" else os.WNOHANG
 _SET_CHILD_SUBREAPER, _GET_CHILD_SUBREAPER = 36, 37
+if sys.platform == "win32":
+    _NO_HANG = 0
+else:
+    _NO_HANG = os.WNOHANG
 
 
 class Child:
@@ -123,10 +126,12 @@ def _adopting() -> Iterator[None]:
 
 def serve(number: int) -> list[int]:
     """In the template, fork on request. Only the new processes return, each with its descriptors."""
+    if sys.platform != "linux":
+        raise NotImplementedError("only Linux has templates")
     with socket.socket(fileno=number) as channel, contextlib.suppress(OSError):
         channel.sendall(b"!")
         # A thread that `sitecustomize` has started would be missing in the new processes.
-        while sys.platform == "linux" and len(os.listdir("/proc/self/task")) == 1:  # noqa: PTH208 - only their number counts
+        while len(os.listdir("/proc/self/task")) == 1:  # noqa: PTH208 - only their number counts
             request, descriptors, *_ = socket.recv_fds(channel, 1, _DESCRIPTORS_MAX)
             if not request:
                 break
