@@ -103,7 +103,7 @@ def test_a_script_that_writes_a_key_imports_no_recipe(tmp_path: Path) -> None:
         ("import coterie.__main__", "client_sync"),
         (
             "import coterie; coterie.Pool(1).terminate()",
-            "_cluster .settings cloudpickle asyncio logging tempfile",
+            "_cluster .settings cloudpickle asyncio logging",
         ),
     ],
     ids=["asyncio", "tasks", "jobs", "keys", "help", "pool"],

@@ -126,23 +126,22 @@ def _adopting() -> Iterator[None]:
 
 def serve(number: int) -> list[int]:
     """In the template, fork on request. Only the new processes return, each with its descriptors."""
-    if sys.platform != "linux":
-        raise NotImplementedError("only Linux has templates")
-    with socket.socket(fileno=number) as channel, contextlib.suppress(OSError):
-        channel.sendall(b"!")
-        # A thread that `sitecustomize` has started would be missing in the new processes.
-        while len(os.listdir("/proc/self/task")) == 1:  # noqa: PTH208 - only their number counts
-            request, descriptors, *_ = socket.recv_fds(channel, 1, _DESCRIPTORS_MAX)
-            if not request:
-                break
-            if not (between := fork()):
-                if not (pid := fork()):
-                    return descriptors
-                channel.sendall(_REPLY.pack(pid))
-                break
-            with contextlib.suppress(ChildProcessError):
-                os.waitpid(between, 0)
-            for descriptor in descriptors:
-                os.close(descriptor)
-            channel.sendall(_REPLY.pack(0))
+    if sys.platform == "linux":
+        with socket.socket(fileno=number) as channel, contextlib.suppress(OSError):
+            channel.sendall(b"!")
+            # A thread that `sitecustomize` has started would be missing in the new processes.
+            while len(os.listdir("/proc/self/task")) == 1:  # noqa: PTH208 - only their number counts
+                request, descriptors, *_ = socket.recv_fds(channel, 1, _DESCRIPTORS_MAX)
+                if not request:
+                    break
+                if not (between := fork()):
+                    if not (pid := fork()):
+                        return descriptors
+                    channel.sendall(_REPLY.pack(pid))
+                    break
+                with contextlib.suppress(ChildProcessError):
+                    os.waitpid(between, 0)
+                for descriptor in descriptors:
+                    os.close(descriptor)
+                channel.sendall(_REPLY.pack(0))
     os._exit(0)
