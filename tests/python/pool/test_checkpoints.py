@@ -451,6 +451,7 @@ def test_results_may_be_large_or_lambdas(
 def test_a_result_whose_class_is_gone_is_kept(tmp_path: Path, threads: Pool) -> None:
     kind = Point
     results = threads.imap(kind, [1, 2], checkpoint=tmp_path)
+    next(results)  # so it is stored while its class exists
     threads.close()
     threads.join()
     del results
