@@ -303,6 +303,13 @@ def test_a_task_takes_the_arguments_that_its_function_takes(tasks: Tasks) -> Non
     assert job.result(timeout=0) == task(self="é" * 700_000)
 
 
+def test_a_job_that_absorbs_a_duplicate_keeps_its_arguments(tasks: Tasks) -> None:
+    keyed = tasks.task(abs).options(key="k")
+    first, second = keyed.enqueue(-1), keyed.enqueue(-2)
+    tasks.drain()
+    assert (second.id, second.result()) == (first.id, 1)
+
+
 def test_each_task_has_its_own_keys(tasks: Tasks) -> None:
     jobs = {task.options(key="7").enqueue(7).id for task in (tasks.task(abs), tasks.task(repr))}
     assert len(jobs) == tasks.queue.qsize() == 2

@@ -8,6 +8,7 @@ import pickle
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 
@@ -88,6 +89,17 @@ def test_a_with_statement_raises_after_its_timeout(client: Client, prefix: str) 
         pytest.fail("it is another's")
     with client.lock(prefix, timeout=TIMEOUT):
         pass
+
+
+def test_acquire_waits_beyond_the_timeout_of_the_with_statement(client: Client, prefix: str) -> None:
+    held, waiter = client.lock(prefix), client.lock(prefix, timeout=0)
+    held.acquire()
+    with ThreadPoolExecutor(1) as threads:
+        acquiring = threads.submit(waiter.acquire)
+        assert not wait([acquiring], timeout=0.1).done
+        held.release()
+        assert acquiring.result(TIMEOUT)
+    waiter.release()
 
 
 @pytest.mark.slow
