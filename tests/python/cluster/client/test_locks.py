@@ -102,6 +102,13 @@ def test_acquire_waits_beyond_the_timeout_of_the_with_statement(client: Client, 
     waiter.release()
 
 
+def test_a_transaction_that_requires_a_former_token_writes_nothing(client: Client, prefix: str) -> None:
+    with client.lock(prefix) as lock:
+        fenced = client.kv.transaction().require(lock.key, create_revision=lock.token)
+    assert not fenced.put(f"{prefix}report", "late").commit()
+    assert f"{prefix}report" not in client.kv
+
+
 @pytest.mark.slow
 def test_a_lock_outlives_its_time_to_live_as_long_as_its_process_does(client: Client, prefix: str) -> None:
     with client.lock(prefix, ttl=1.5) as lock:
