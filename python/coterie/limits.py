@@ -4,7 +4,7 @@ Importing this module registers the addresses ``coterie://host:port``, ``coterie
 ``coterie+etcd://host:port`` and ``coterie+etcds://host:port``. With ``async+`` in front, they give a storage for
 `limits.aio`. The strategies ``fixed-window`` and ``moving-window`` are supported.
 
-A hit raises within a second if no server answers, but waits for an election. See "Rate limits" in :doc:`/coordination`.
+A hit raises within a second if no server answers, but waits for an election. See :doc:`/rate-limits`.
 """
 
 from __future__ import annotations

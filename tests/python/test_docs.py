@@ -31,6 +31,7 @@ MENTION_OF_REFERENCE = re.compile(
     r"\b(the|its|their|whose|API) (reference|docstring)\b|`help\(\w", re.IGNORECASE
 )
 LINK_TO_REFERENCE = re.compile(r"\]\([^)]*#coterie\.")
+SECTION_IN_DOCSTRING = re.compile(r'"([^"\n]+)"\s+in\s+:doc:`/([\w-]+)`')
 OPTIONS = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE
 # The names that the page of a package imports for all of its examples.
 IMPORTED = {"coterie.array": {"da": coterie.array}}
@@ -131,6 +132,14 @@ def test_only_an_ellipsis_matches_other_output(printed, shown, expected) -> None
 )
 def test_each_mention_of_the_reference_is_a_link(page) -> None:
     assert find_unlinked_mentions(page.read_text(encoding="utf-8")) == []
+
+
+def test_each_section_that_a_docstring_names_is_on_its_page() -> None:
+    sources = (path.read_text(encoding="utf-8") for path in (ROOT / "python").rglob("*.py"))
+    sections = {section for source in sources for section in SECTION_IN_DOCSTRING.findall(source)}
+    pages = {page.stem: page.read_text(encoding="utf-8") for page in MANUAL}
+    assert sections
+    assert [(title, page) for title, page in sections if f"# {title}\n" not in pages[page]] == []
 
 
 def test_the_guard_sees_mentions_without_a_link() -> None:

@@ -501,7 +501,7 @@ class Bag(Lazy):
         `max_branch` and `shuffle` are accepted for compatibility with Dask, and have no effect.
 
         This method shuffles all elements, so prefer `foldby`, `frequencies` or `reduce_by_key` where they are
-        enough. A group contains copies of the elements. "Grouping by key" in the manual's page on bags has the rules
+        enough. A group contains copies of the elements. "Grouping by key" in :doc:`/bags` has the rules
         for keys. It is fastest for elements of up to 4 kB that consist of dict, list, tuple, str, bytes, int, float,
         bool and None. Other elements are pickled.
 
@@ -679,7 +679,7 @@ class Bag(Lazy):
         as ``"01/02/2024"``.
 
         With ``dask[dataframe]`` installed, the result also has the columns and methods of a Dask data frame, such as
-        `head` and `groupby`. They work partition by partition. "Data frames" in the manual's page on bags has the rules.
+        `head` and `groupby`. They work partition by partition. "Data frames" in :doc:`/bags` has the rules.
         """
         if meta is not None and columns is not None:
             raise ValueError("`meta` names the columns already: leave out `columns`")

@@ -100,7 +100,7 @@ def worlds(
     on changes that it makes outside of the simulation. Its fixtures are set up once for all simulations. A test that
     lets time pass in a loop should stop at :attr:`coterie.sim.World.end`, so that shrinking can end it early.
 
-    :doc:`/simulation` describes the default faults, the report of a failure, and the files in which it is saved.
+    :doc:`/testing-protocols` describes the default faults, the report of a failure, and the files in which it is saved.
 
     Examples
     --------

@@ -396,7 +396,7 @@ class Client(BaseClient):
         """Return a limit that lets at most `n` units pass in any `per` seconds, for each key, over all processes.
 
         Limits with the same `name` and `per` share their counts, and each compares them with its own `n`. A limit with
-        another `per` counts separately. See "Rate limits" in :doc:`/coordination`.
+        another `per` counts separately. See :doc:`/rate-limits`.
 
         Raises
         ------

@@ -202,7 +202,7 @@ class Member(Client):
     for it, and its watches at 4 MiB. On a slow network, `timeout` must cover the transfer of all values that a client
     sends at the same time.
 
-    :doc:`/members` describes failures, joining and upgrades.
+    :doc:`/members` describes how to run a cluster, :doc:`/repairs` its failures, and :doc:`/upgrading` its upgrades.
 
     A member checks the certificate that it uses, and logs what is wrong with it:
 

@@ -66,7 +66,7 @@ def store(
 
     If an array reads from a target, and not just the elements that it replaces, all arrays are computed before
     anything is written: into temporary files if they are large. Not every such overlap can be detected: see
-    "Overwriting a source" in the manual's page on array compatibility.
+    "Overwriting a source" in :doc:`/array-compatibility`.
 
     Parameters
     ----------

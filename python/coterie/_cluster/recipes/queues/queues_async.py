@@ -49,7 +49,7 @@ class WorkItem(TakenItem):
     """An item that this process has taken from a `WorkQueue`. Use it in ``async with``, or call `done`.
 
     If the block raises an exception or the process dies, the item is delivered again. "Stopping a consumer" in
-    :doc:`/objects` covers cancellation.
+    :doc:`/queues` covers cancellation.
 
     Attributes
     ----------
@@ -166,7 +166,7 @@ class WorkQueue(Uncopied, Closing):
     then in the order in which they were added. With several consumers, the order is approximate.
 
     Queues need leases, which only Coterie's members and etcd have. On other backends, even `put` raises
-    `RequestError`. See "Queues of work" in :doc:`/objects` for retries and crashes.
+    `RequestError`. See :doc:`/queues` for retries and crashes.
 
     Notes
     -----
@@ -217,7 +217,7 @@ class WorkQueue(Uncopied, Closing):
         delay
             Seconds until a consumer may take the item, measured by the machines' clocks.
         key
-            If an item with this key is already waiting, nothing is added. See "Avoiding duplicates" in :doc:`/objects`.
+            If an item with this key is already waiting, nothing is added. See "Avoiding duplicates" in :doc:`/queues`.
             The item of a consumer that has died counts as waiting, unless it was on its last try.
         """
         check_usable(self._machine.context)
