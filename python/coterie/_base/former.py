@@ -97,6 +97,7 @@ _MOVED_MODULES = {
     "tasks._batches": ("tasks._options",),
     "tasks._current": ("tasks._process.current",),
     "tasks._django": ("django._tasks",),
+    "tasks._django_tests": ("django._test_runner",),
     "tasks._jobs": ("tasks._program.job",),
     "tasks._running": ("tasks._process.running", "tasks._process.current"),
     "tasks._task": ("tasks._program.task",),

@@ -34,6 +34,7 @@ from django.utils import timezone
 from django.utils.json import normalize_json
 from django.utils.module_loading import import_string
 
+import coterie.tasks._django as former_module  # type: ignore[import-not-found]
 from coterie._cluster.client.arguments import checked_flag
 from coterie._cluster.connect.client_sync import Client
 from coterie._cluster.connect.following import has_shared_client, shared_client
@@ -85,6 +86,10 @@ class DjangoTask(Task):  # type: ignore[misc]
 
     tries: int | None = None
     time_limit: float | timedelta | None = None
+
+
+# The path that the last release reads in pickles. Unless that module is loaded, cloudpickle copies the class.
+DjangoTask.__module__ = former_module.__name__
 
 
 class DjangoBackend(BaseTaskBackend):  # type: ignore[misc]

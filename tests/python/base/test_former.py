@@ -87,7 +87,7 @@ def test_tasks_that_a_release_has_pickled_run(version, monkeypatch) -> None:
 
 @pytest.mark.parametrize("module", former._MOVED_MODULES)
 def test_every_target_of_a_former_module_exists(module: str) -> None:
-    if module == "tasks._django":
+    if module.startswith("tasks._django"):
         pytest.importorskip("django.tasks")
     # A name that no target has makes the hook import all of them.
     assert not hasattr(import_module(f"coterie.{module}"), "no_such_name")

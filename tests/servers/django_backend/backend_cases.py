@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
 
+import cloudpickle
 import pytest
 from asgiref.sync import async_to_sync
 from django.core import checks
@@ -24,7 +25,7 @@ from django.tasks.signals import task_enqueued, task_finished, task_started
 from django.utils import timezone
 
 import coterie
-from coterie.tasks import DjangoBackend, Tasks, current_job
+from coterie.tasks import DjangoBackend, DjangoTestRunner, Tasks, current_job
 
 calls = []
 
@@ -113,6 +114,19 @@ def test_the_backend_supports_everything():
     assert isinstance(task_backends["default"], DjangoBackend)
     assert all(getattr(backend, f"supports_{it}") for it in ("defer", "async_task", "get_result", "priority"))
     assert (backend.alias, backend.options, checks.run_checks()) == ("default", {}, [])
+
+
+@pytest.mark.parametrize("dumps", [pickle.dumps, cloudpickle.dumps])
+def test_the_pickle_of_a_result_names_the_module_that_the_last_release_has(dumps):
+    data = dumps(echo.enqueue())
+    assert b"coterie.tasks._django" in data
+    assert b"cloudpickle" not in data
+    assert pickle.loads(data).task == echo
+
+
+def test_the_last_releases_pickles_of_the_classes_load():
+    assert pickle.loads(b"ccoterie.tasks._django\nDjangoBackend\n.") is DjangoBackend
+    assert pickle.loads(b"ccoterie.tasks._django_tests\nDjangoTestRunner\n.") is DjangoTestRunner
 
 
 @pytest.mark.parametrize("function", [echo, echo_later])
