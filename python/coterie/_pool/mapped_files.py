@@ -83,9 +83,13 @@ def find_file(mapped: Any) -> _FileId | None:
     return file_id if file_id == _file_ids[mapped.base] else None
 
 
-def _identify(file: str | int) -> _FileId | None:
+def _identify(path: str) -> _FileId | None:
     try:
-        status = os.stat(file)  # noqa: PTH116 - pathlib loads slowly
+        if sys.platform == "win32":  # where a temporary file has a path, but a worker could not open it
+            with open(path, "rb") as file:  # noqa: PTH123 - pathlib loads slowly
+                status = os.fstat(file.fileno())
+        else:
+            status = os.stat(path)  # noqa: PTH116 - as above
     except OSError:
         return None
     return status.st_dev, status.st_ino

@@ -144,6 +144,10 @@ def test_functions_of_two_floats_equal_numpys_or_are_within_two_units(name, dtyp
         exact = function(x.astype(np.longdouble), y)
         is_right |= abs(actual - exact) <= 2 * np.spacing(abs(exact.astype(dtype)))
     is_right &= np.signbit(actual) == np.signbit(wanted)
+    if name == "logaddexp" and sys.platform == "win32":
+        # Where the terms cancel, both use one formula, but MinGW's C library rounds unlike Microsoft's.
+        term = abs(np.maximum(x, y))
+        is_right |= (abs(wanted) < term / 2) & (abs(actual - wanted) <= 2 * np.spacing(term))
     is_wrong = ~np.where(np.isnan(wanted), np.isnan(actual), is_right)
     assert list(zip(x[is_wrong], y[is_wrong], strict=True)) == []
 

@@ -82,7 +82,7 @@ def _mapping_of(x: NDArray, owner: mmap.mmap) -> _Mapping:
     file_size = file_id = None
     with suppress(OSError, ValueError):  # the map has no file, or the file has been renamed
         file_size = owner.size()
-        if name is not None:
-            status = Path(name).stat()
+        # On Windows, an inode of 0 means that it is unknown.
+        if name is not None and (status := Path(name).stat()).st_ino:
             file_id = status.st_dev, status.st_ino
     return _Mapping(range(*byte_bounds(np.frombuffer(owner, np.uint8))), file_size, file_id)

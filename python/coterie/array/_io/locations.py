@@ -42,8 +42,8 @@ class _Location(NamedTuple):
         # Resolve first: a writer creates the missing directory in `new/../a`.
         path = os.path.realpath(self.path)
         with suppress(OSError):
-            status = Path(path).stat()
-            return status.st_dev, status.st_ino
+            if (status := Path(path).stat()).st_ino:  # on Windows, 0 means that it is unknown
+                return status.st_dev, status.st_ino
         return path
 
     def is_within(self, outer: _Location) -> bool:

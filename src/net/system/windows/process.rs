@@ -1,12 +1,21 @@
 //! This process: its host, its descriptors, its memory and its main thread.
 
 use windows_sys::Win32::System::ProcessStatus::{K32GetProcessMemoryInfo, PROCESS_MEMORY_COUNTERS};
+use windows_sys::Win32::System::SystemInformation::{ComputerNamePhysicalDnsHostname, GetComputerNameExW};
 use windows_sys::Win32::System::Threading::GetCurrentProcess;
 
 use super::checked;
 
+/// Returns the name of the host, as Python's `socket.gethostname` does; empty if it is unknown.
 pub(crate) fn host_name() -> Vec<u8> {
-    std::env::var("COMPUTERNAME").unwrap_or_default().into_bytes()
+    let mut name = [0_u16; 256];
+    let mut length = name.len() as u32;
+    // SAFETY: the call writes at most `length` characters to `name`.
+    checked(unsafe {
+        GetComputerNameExW(ComputerNamePhysicalDnsHostname, name.as_mut_ptr(), &raw mut length)
+    })
+    .map(|()| String::from_utf16_lossy(&name[..length as usize]).into_bytes())
+    .unwrap_or_default()
 }
 
 /// Only memory limits the number of handles.
