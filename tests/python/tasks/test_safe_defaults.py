@@ -18,8 +18,12 @@ from support.waiting import TIMEOUT, eventually
 ONE_TRY = """
     tasks.task(lambda: note("charged") or os.mkdir("noted") or wait_for("never"), name="charge", tries=1)
     tasks.task(lambda: wait_for("noted") or os._exit(3), name="crash", tries=2)
-    tasks.task(lambda: wait_for("never"), name="hang", tries=1, time_limit=0.2)
     tasks.task(lambda: note("charged") or os._exit(3), name="charge_and_crash", tries=1)
+
+    @tasks.task(tries=1, time_limit=0.2)
+    def hang():
+        try: wait_for("never")
+        finally: wait_for("never")  # so that its process is killed
 """
 DRAINING_TEST = """
 import unittest, shop
