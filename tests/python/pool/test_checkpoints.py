@@ -602,7 +602,7 @@ def test_a_full_disk_ends_the_map_which_resumes_once_there_is_room(tmp_path: Pat
     mount = 'mount -t tmpfs -o size=1m none "$1"'
     if subprocess.run(["env", *unshare, "sh", "-c", mount, "sh", tmp_path], check=False).returncode:
         pytest.skip("this user cannot mount a tmpfs")
-    run = '"$2" "$3" "$1" 200 finish'
+    run = '"$2" "$3" "$1" 200 "small disk"'
     script = f'{mount} && {run} && echo = && {run} && echo = && mount -o remount,size=20m none "$1" && {run}'
     command = [*unshare, "sh", "-c", script, "sh", tmp_path, sys.executable, PROGRAM]
     output = subprocess.run(command, capture_output=True, text=True, check=True, timeout=100).stdout

@@ -8,10 +8,14 @@ import os
 import resource
 import sys
 import time
+from pathlib import Path
 
 import coterie
 
 directory, count, mode = sys.argv[1], int(sys.argv[2]), sys.argv[3]
+# Where space runs out, the other items wait until the first is delivered. Otherwise the first write might hold them all.
+is_short_of_space = mode in ("limit", "small disk")
+delivered = Path(directory, "delivered")
 
 
 def describe(prefix, item):
@@ -20,6 +24,8 @@ def describe(prefix, item):
         time.sleep(100)
     if mode == "slow":
         time.sleep(0.001)
+    while is_short_of_space and index and not delivered.exists():
+        time.sleep(0.01)
     return index, prefix, sorted(names), bytes(10_000)
 
 
@@ -32,6 +38,8 @@ with coterie.Pool(2) as pool:
         for position, result in enumerate(pool.imap(function, items, checkpoint=directory)):
             assert result == (position, function.args[0], sorted(items[position][1]), bytes(10_000))
             print(position, flush=True)
+            if is_short_of_space:
+                delivered.touch()
             if mode == "fork" and position == 1:
                 if not (child := os.fork()):
                     sys.exit()
@@ -43,3 +51,4 @@ with coterie.Pool(2) as pool:
         print(error)
     else:
         print(pool.stats().done)
+delivered.unlink(missing_ok=True)
