@@ -208,7 +208,10 @@ def masked(values, hidden):
     return result
 
 
-@pytest.mark.parametrize("call", CALLS)
+@pytest.mark.parametrize(
+    "call",
+    [pytest.param(call, marks=[pytest.mark.requires(package="h5py")] * ("hdf5" in call)) for call in CALLS],
+)
 def test_the_numbers_under_a_mask_never_count(call, tmp_path):
     def run(**inputs):
         plain = {name: da.from_array(values, 4) for name, values in INPUTS.items()}

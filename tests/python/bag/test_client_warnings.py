@@ -8,6 +8,7 @@ from coterie import bag
 
 
 @pytest.mark.slow
+@pytest.mark.requires(package="distributed")
 @pytest.mark.parametrize("is_shared", [False, True])
 def test_skipped_elements_are_reported_to_dasks_client(is_shared):
     distributed = pytest.importorskip("distributed")

@@ -72,6 +72,7 @@ def test_a_cluster_of_each_format_opens_whole_with_one_member_down(tmp_path, ver
 
 
 @pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("version", [11, 12])
 def test_the_jobs_that_members_have_scheduled_keep_their_states(tmp_path, version):
     unpack(f"format-{version}", tmp_path)

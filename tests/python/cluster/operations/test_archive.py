@@ -465,6 +465,8 @@ def test_a_cluster_whose_store_is_full_is_archived(
             }
             archived.start()
             eventually(lambda: archived.log().count("store is full") == 3)
+            member.kv.delete("large")
+            archived.wait_for(member.status().revision)  # a compaction before it watches would leave a gap
             make_room(member)
             eventually(lambda: archived.trouble(capsys)[1] == {"runs": 1, "has_gap": 0})
         finally:
