@@ -13,7 +13,7 @@ import weakref
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from coterie._base.system.libraries import mapped_path
+from coterie._base.system.libraries import mapped_path, stat_mapped_file
 from coterie._coterie import PoolCore
 from coterie._serialization.reducing import Reduced, Reducers, is_shared
 from coterie.exceptions import TaskError
@@ -85,11 +85,7 @@ def find_file(mapped: Any) -> _FileId | None:
 
 def _identify(path: str) -> _FileId | None:
     try:
-        if sys.platform == "win32":  # where a temporary file has a path, but a worker could not open it
-            with open(path, "rb") as file:  # noqa: PTH123 - pathlib loads slowly
-                status = os.fstat(file.fileno())
-        else:
-            status = os.stat(path)  # noqa: PTH116 - as above
+        status = stat_mapped_file(path)
     except OSError:
         return None
     return status.st_dev, status.st_ino

@@ -120,7 +120,7 @@ def test_the_backend_supports_everything():
 def test_the_pickle_of_a_result_names_the_module_that_the_last_release_has(dumps):
     data = dumps(echo.enqueue())
     assert b"coterie.tasks._django" in data
-    assert b"cloudpickle" not in data
+    assert b"_make_skeleton_class" not in data  # cloudpickle's copy of a class
     assert pickle.loads(data).task == echo
 
 

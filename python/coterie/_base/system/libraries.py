@@ -110,3 +110,12 @@ def mapped_path(address: int) -> str | None:
                 if int(start, 16) <= address < int(end, 16):
                     return os.fsdecode(line.split(maxsplit=5)[-1].removesuffix(b"\n"))
     return None
+
+
+def stat_mapped_file(path: str) -> os.stat_result:
+    """Return the status of a mapped file. Raise `OSError` if it cannot be mapped again, like a temporary file on Windows."""
+    if sys.platform == "win32":
+        with open(path, "rb") as file:  # noqa: PTH123 - pathlib loads slowly
+            return os.fstat(file.fileno())
+    else:
+        return os.stat(path)  # noqa: PTH116 - as above
